@@ -554,6 +554,17 @@ fn a_partial_restore_names_the_users_that_it_revives_and_skips_those_whose_login
 }
 
 #[test]
+fn a_tenant_can_not_add_a_user_whose_login_name_is_in_the_file_of_a_provider() -> io::Result<()> {
+    let scratch = TempDir::new()?;
+    let file = users_file(&node_with_users()?, &scratch, 0, &["acme/fred"])?;
+    let arguments = vec![format!("-Dauth.providers=[clusterUsers, {{users: '{file}'}}]")];
+    let node = Node::start(NodeSetup { arguments, ..NodeSetup::default() })?;
+    let (is_added, text) = node.run(&["user", "add", "--generate", "--tenant", "acme", "fred"])?;
+    assert!(!is_added && text.contains("another user logs in as \"acme/fred\""), "{text}");
+    Ok(())
+}
+
+#[test]
 fn a_partly_applied_import_request_says_so() -> io::Result<()> {
     let (node, scratch) = (node_with_users()?, TempDir::new()?);
     run(&node, &["user", "add", "--generate", "--tenant", "acme"], &["ann"])?;

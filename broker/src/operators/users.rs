@@ -235,8 +235,6 @@ impl Nodes {
         expect: Expect,
     ) -> Result<(), AskError> {
         let edits = self.prepare_users(editor, tenant, edits, expect).await?;
-        // The error would show the path of the file, and a line of it, to the administrator of a tenant.
-        let in_file = self.users_in_file(&TenantId::default()).ok().flatten();
         let size = |edit: &UserEdit| {
             let rules = edit.acl.as_ref().map_or(0, |acl| acl.to_string().len());
             tenant.as_str().len()
@@ -252,7 +250,7 @@ impl Nodes {
                     let before = draft.get(&key(tenant, &edit.name));
                     self.check_expected(tenant, &edit.name, before.is_some(), expect)?;
                     if before.is_none() {
-                        check_login(draft, tenant, &edit.name, in_file.as_ref())?;
+                        check_login(draft, tenant, &edit.name, &self.node.access)?;
                     }
                     let account = account(edit, before.and_then(|row| Account::from_json(&row.value)).as_ref())?;
                     draft.put(key(tenant, &edit.name), account.to_json(), None);

@@ -56,7 +56,6 @@ use retain_store::RetainedSnapshot;
 use serde_json::json;
 use settings::Settings;
 use std::io::{self, Write};
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::runtime::Handle;
@@ -90,7 +89,6 @@ pub(crate) struct Backups {
     turn: Arc<Mutex<()>>,
     exports: Arc<Exports>,
     streams: StreamService,
-    users_file: Option<PathBuf>,
 }
 
 impl Backups {
@@ -106,7 +104,6 @@ impl Backups {
             turn: Arc::default(),
             exports: Arc::default(),
             streams: StreamService::new(parts.node, parts.membership),
-            users_file: parts.loaded.config.auth.users_file.clone(),
         }
     }
 

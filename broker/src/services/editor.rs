@@ -9,7 +9,7 @@ use futures_util::future::join_all;
 use management::words::{count, list, shell};
 use management::{AskError, ask};
 use metadata_store::{Author, ChangeError, Draft, Key, Limit, Outcome, Scope, Store, Table, Usage, Version};
-use mqtt_auth::{ClusterUsers, Users};
+use mqtt_auth::{Access, ClusterUsers};
 use parking_lot::Mutex;
 use std::time::Duration;
 use tokio::time::timeout;
@@ -150,12 +150,12 @@ pub(crate) fn refuse_if_deleted(draft: &mut Draft<'_>, tenant: &TenantId) -> Res
 }
 
 /// Refuses a new user who would log in with the same name as a user of another tenant: `ann` of the tenant `acme`, and
-/// `acme/ann` of the default tenant. `in_file` are the users in this node's file.
+/// `acme/ann` of the default tenant. `access` has the users in this node's files.
 pub(crate) fn check_login(
     draft: &mut Draft<'_>,
     tenant: &TenantId,
     name: &str,
-    in_file: Option<&Users>,
+    access: &Access,
 ) -> Result<(), AskError> {
     let key = |tenant: &TenantId, name: &str| Key::new(Table::Users, tenant, name);
     let (login, is_taken) = if *tenant == TenantId::default() {
@@ -166,8 +166,7 @@ pub(crate) fn check_login(
         return Err(AskError::Refused(why.to_owned()));
     } else {
         let login = format!("{}/{name}", tenant.as_str());
-        let is_in_file = in_file.is_some_and(|users| users.hash(&login).is_some());
-        let is_taken = draft.get(&key(&TenantId::default(), &login)).is_some() || is_in_file;
+        let is_taken = draft.get(&key(&TenantId::default(), &login)).is_some() || access.is_in_file(&login);
         (login, is_taken)
     };
     if is_taken { Err(AskError::conflict(format!("another user logs in as {login:?} already"))) } else { Ok(()) }

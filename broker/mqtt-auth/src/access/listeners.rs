@@ -2,9 +2,11 @@
 
 use super::{Access, AccessError, open_providers, open_rules};
 use crate::certificate::Certificate;
+use crate::cluster_users::ClusterAccounts;
 use crate::known_devices::KnownDevices;
 use crate::registry::Setup;
-use crate::{Anonymous, Permissions, Principal, ProviderKind, ProviderSpec, Rights, Standing};
+use crate::{Anonymous, Permissions, Principal, ProviderKind, ProviderSpec, Rights, Standing, UserName};
+use base_types::{ClientId, TenantId};
 use parking_lot::Mutex;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -166,6 +168,15 @@ impl Access {
     pub fn is_listed(&self, client: &Principal) -> bool {
         let mut lists = self.all_providers().filter(|(name, _)| name != Certificate::NAME);
         client.user.is_some() && lists.any(|(_, provider)| matches!(provider.standing(client), Standing::Listed(_)))
+    }
+
+    /// Returns whether a file has a user of the default tenant with this name, at any listener.
+    #[must_use]
+    pub fn is_in_file(&self, name: &str) -> bool {
+        let Ok(client) = ClientId::new(name.to_owned()) else { return false };
+        let client = Principal { tenant: TenantId::default(), user: UserName::new(name), client, accepted: None };
+        let mut files = self.all_providers().filter(|(it, _)| it != Certificate::NAME && it != ClusterAccounts::NAME);
+        files.any(|(_, provider)| matches!(provider.standing(&client), Standing::Listed(_)))
     }
 
     /// Returns the permissions that a client would get with a certificate alone, if this listener accepts that.

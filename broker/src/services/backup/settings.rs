@@ -9,7 +9,7 @@ use base_types::TenantId;
 use management::AskError;
 use management::model::Restored;
 use metadata_store::{Key, Row, Scope, Table, Tables, View};
-use mqtt_auth::{Account, Users};
+use mqtt_auth::Account;
 use mqtt_bridge::Definition;
 use serde_json::Value;
 use std::io;
@@ -196,9 +196,6 @@ impl Backups {
                 }
             }
         }
-        let has_tenant_users =
-            rows.iter().any(|(key, ..)| key.table == Table::Users && key.tenant != TenantId::default());
-        let in_file = self.users_file.as_deref().filter(|_| has_tenant_users).and_then(|path| Users::read(path).ok());
         let editor = Editor::committing(&self.store, self.membership.as_deref());
         for some in Editor::batches(&rows, |(key, value, _)| key.tenant.as_str().len() + key.name.len() + value.len()) {
             let edited = editor.edit("restore a backup", |draft| {
@@ -208,7 +205,7 @@ impl Backups {
                         continue;
                     }
                     if key.table == Table::Users
-                        && let Err(why) = check_login(draft, &key.tenant, &key.name, in_file.as_ref())
+                        && let Err(why) = check_login(draft, &key.tenant, &key.name, &self.node.access)
                     {
                         let (name, tenant) = (&key.name, key.tenant.as_str());
                         warnings.push(format!("the user {name:?} of the tenant {tenant:?} was not restored: {why}"));
