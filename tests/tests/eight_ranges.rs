@@ -190,7 +190,7 @@ fn the_move_to_eight_ranges_keeps_the_counters_and_the_last_node_runs_without_a_
         Ok(cluster.json(0, "/api/v1/cluster")?["ranges"].as_array().is_some_and(|all| all.iter().all(has_no_learner)))
     })?;
     wait_until("the node has looked for its seeds", LIMIT, || {
-        Ok(std::fs::read_to_string(cluster.log(0))?.contains("no seed answers"))
+        Ok(fs::read_to_string(cluster.log(0))?.contains("no seed answers"))
     })?;
     // The message that was dropped on purpose is a problem of its client.
     run(&cluster, &["status", "--cluster-only"])?;
