@@ -39,8 +39,10 @@ pub(super) fn remove_nodes(site: &mut Site<'_>) -> io::Result<()> {
     site.stop(&nodes)?;
     site.give_up(&nodes);
     site.until_served("`drain` and `can-stop` said yes")?;
-    site.carry_out_as("evict", &["evict", &names[0]], &["no node has the name"])?;
-    names[1..].iter().try_for_each(|name| site.insist(&["evict", name]))
+    // The operator may have evicted them already, on the advice of `hermod status`.
+    let is_evicted = ["no node has the name"];
+    site.carry_out_as("evict", &["evict", &names[0]], &is_evicted)?;
+    names[1..].iter().try_for_each(|name| site.insist_unless(&["evict", name], &is_evicted))
 }
 
 /// Replaces nodes by empty ones, each as soon as all nodes are ready.
