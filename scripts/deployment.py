@@ -651,6 +651,10 @@ def nodes_know_their_zones(machine: Machine) -> None:
     release.helm("--set zones.spread=true,config.clusterConfig.labels.rack=a")
     release.settle()
     release.kubernetes.must("POST", "api/v1/nodes", {"metadata": {"name": "machine", "labels": {ZONE: "north-1"}}})
+    # kube-apiserver copies the zone from its cache of nodes, and binds a pod without it until the node is cached.
+    probe = {"metadata": {"name": "probe"}, "spec": release.pods()[0]["spec"] | {"nodeName": "machine"}}
+    path, must = release.path("pods?dryRun=All"), release.kubernetes.must
+    until("the node is cached", lambda: ZONE in must("POST", path, probe)["metadata"].get("labels", {}))
     binding = {"metadata": {"name": "hermod-0"}, "target": {"kind": "Node", "name": "machine"}}
     release.kubernetes.must("POST", release.path("pods/hermod-0/binding"), binding)
     config = node_of(release).config("print")
