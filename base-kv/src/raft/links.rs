@@ -79,16 +79,17 @@ impl Link {
     fn is_bad(&self, now: Instant) -> bool {
         let recent = || self.recent(now);
         let elsewhere = self.elsewhere.filter(|(at, _)| now.duration_since(*at) <= RECENT).map(|(_, took)| took);
-        let quickest = |since: Instant| recent().filter(|(at, _)| *at >= since).map(|(_, took)| *took).min();
-        let late = |since: Instant| {
-            let most = LATE + 2 * quickest(since).max(elsewhere).unwrap_or_default();
-            recent().filter(move |(at, took)| *at >= since && *took > most).map(|(at, _)| *at)
+        let late = |since: Instant, until: Instant| {
+            let answers = move || recent().filter(move |(at, _)| (since..=until).contains(at));
+            let most = LATE + 2 * answers().map(|(_, took)| *took).min().max(elsewhere).unwrap_or_default();
+            answers().filter(move |(_, took)| *took > most).map(|(at, _)| *at)
         };
-        let Some(began) = recent().next().and_then(|(oldest, _)| late(*oldest).next()) else { return false };
-        // If the connection has become slower in general, all later answers are slow. So they are compared only with
-        // each other.
-        let last = late(began).next_back();
-        last.is_some_and(|last| last.duration_since(began) >= APART) && late(began).count() >= LATE_ONES
+        let Some((oldest, _)) = recent().next() else { return false };
+        let Some((began, ended)) = late(*oldest, now).next().zip(late(*oldest, now).next_back()) else { return false };
+        // If the connection has become slower or faster in general, no quick answer lies between the slow ones. So they
+        // are compared only with each other.
+        let last = late(began, ended).next_back();
+        last.is_some_and(|last| last.duration_since(began) >= APART) && late(began, ended).count() >= LATE_ONES
     }
 }
 
@@ -132,6 +133,11 @@ mod tests {
             }
             assert_eq!(links.bad(now).contains(&NODE), is_bad, "it waits {waits_for_third} ms for a third node");
         }
+    }
+
+    #[test]
+    fn a_connection_that_has_become_faster_is_not_bad() {
+        assert!((1..=24).all(|quick| !is_bad_after([500; 24].into_iter().chain(std::iter::repeat_n(1, quick)))));
     }
 
     #[test]
