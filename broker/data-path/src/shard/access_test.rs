@@ -359,6 +359,32 @@ async fn a_node_that_is_catching_up_does_not_filter_a_session_by_an_earlier_logi
 }
 
 #[tokio::test]
+async fn a_login_sets_the_routes_that_a_failed_login_did_not_set() {
+    let cluster = start_with_tokens(2, Division::Spread).await;
+    let mut publisher = cluster.connect(1, login(BOSS, clean(Version::V5, "publisher"))).await;
+    publisher.subscribe("other", QoS::AtMostOnce).await;
+    let mut earlier = cluster.connect(0, login(ANN, persistent(Version::V5, "device"))).await;
+    earlier.subscribe("#", QoS::AtLeastOnce).await;
+    earlier.send(Packet::Disconnect(Default::default())).await;
+    earlier.closed().await;
+    publisher.publish(publish("denied", "x", QoS::AtLeastOnce, 1)).await;
+
+    cluster.ranges.iter().for_each(|range| range.hold(1));
+    let connect = login(ANN_WITH_TOKEN, persistent(Version::V5, "device"));
+    cluster.members[0].to_routes.doom("device", Fate::Refused);
+    let mut failed = Device::begin(cluster.members[0].at, connect.clone()).await;
+    let Some(Packet::ConnAck(ack)) = failed.answer().await else { panic!("no CONNACK") };
+    assert_eq!(ack.reason_code, ReasonCode::ServerUnavailable);
+
+    let mut device = cluster.connect(0, connect).await;
+    publisher.send(Packet::Publish(publish("other", "kept", QoS::AtLeastOnce, 1))).await;
+    while !matches!(publisher.read().await.unwrap(), Packet::Publish(_)) {}
+    cluster.ranges.iter().for_each(|range| range.release(1));
+    publisher.send(Packet::Publish(publish("news", "marker", QoS::AtLeastOnce, 2))).await;
+    assert_eq!(device.payload().await, "kept");
+}
+
+#[tokio::test]
 async fn a_session_is_filtered_by_its_name_although_no_provider_lists_names() {
     let access = Access::open(AccessConfig::default()).unwrap().with_providers([Arc::new(Tokens) as _]);
     let cluster = Cluster::start_with(1, RetainConfig::default(), access).await;

@@ -14,7 +14,7 @@ use crate::records::refusals::Reason;
 use crate::tenants::admission::{Admission, Applicant};
 use crate::tenants::quotas::{Quota, Shortage};
 use crate::tenants::usage::Recount;
-use base_types::{ClientKey, ConnectionOrder, Message, WallMs};
+use base_types::{ClientKey, ConnectionOrder, Message, SubscriptionFilter, WallMs};
 use bytestring::ByteString;
 use dist_worker::api::Route;
 use futures_util::FutureExt;
@@ -297,12 +297,15 @@ impl Shard {
             before.owner == attach.owner && (before.rules == SessionRules::OfLogin || rules == SessionRules::OfOwner)
         };
         let unchanged = self.node.inbox.ownership(&id).filter(is_unchanged).map(|before| before.version.incarnation);
+        let has_user = !attach.owner.is_empty();
         let result = self.node.inbox.attach(attach).await;
         drop(admission);
         let mut attached = result?;
-        if let Some(version) = attached.version.filter(|version| Some(version.incarnation) != unchanged)
+        // An earlier login may have changed the rules and failed before it set the routes, which nothing records.
+        if let Some(version) = attached.version
             && !attached.subscriptions.is_empty()
             && self.node.inbox.is_spread()
+            && (Some(version.incarnation) != unchanged || has_user && self.is_filtered_by_publishers(&attached))
             && let Err(cause) = Box::pin(self.announce_rules(&id, version, &attached)).await
         {
             self.give_back(id, Ok(Opened { attached, has_withdrawn: false }));
@@ -318,7 +321,14 @@ impl Shard {
         Ok(Opened { attached, has_withdrawn })
     }
 
-    /// Sets the routes of a session again, because its previous connection may have had other access rules. With
+    /// Returns whether a publisher's node applies the access rules of a session before it queues a message there.
+    fn is_filtered_by_publishers(&self, session: &Attached) -> bool {
+        let is_group =
+            |filter: &SubscriptionFilter| matches!(filter, SubscriptionFilter::Shared(_)) && filter.stream().is_none();
+        self.node.access.accepts_wide_filters() || session.subscriptions.iter().any(|(filter, _)| is_group(filter))
+    }
+
+    /// Sets the routes of a session again, because an earlier connection may have had other access rules. With
     /// several ranges, a publisher's node confirms only its routes. They now tell it if its sessions are outdated.
     async fn announce_rules(
         self: &Rc<Self>,
