@@ -65,7 +65,9 @@ impl Reason {
             Self::Login(Login::BadCredentials) => "the user name or the password is wrong",
             Self::Login(Login::AnonymousNotAllowed) => "the client has no user name, and anonymous clients are refused",
             Self::Login(Login::NotLocal) => {
-                "the client has no user name, and without one only programs on this machine may connect, but no proxies"
+                "the client has no user name, and only local clients may connect without one; proxies are not local, \
+                 and neither is root unless the node runs as root: run the client on this machine from an ordinary \
+                 account, log in with a user name, or set allowAnonymous: true"
             }
             Self::Login(Login::Invalid(why)) => why,
             Self::ConnectDenied => "an access rule denies the connection",
