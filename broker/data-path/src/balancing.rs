@@ -7,7 +7,7 @@ use base_kv_api::RangeId;
 use base_kv_api::balance::{Command, Decision, Landscape};
 use base_kv_api::recovery::{RecoveryReport, Survey};
 use base_kv_balance::{Controller, ProblemKind, diagnose};
-use inbox_store::InboxStore;
+use inbox_store::{Division, InboxStore};
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::Duration;
@@ -92,7 +92,8 @@ impl Balancing {
     /// Asks the balancers for a command, and carries it out. Returns the time after which they should decide again.
     async fn decide(&self, setting: &impl Setting) -> Duration {
         let began = Instant::now();
-        let Some(landscape) = setting.observe() else { return rest(began, DECIDE_AGAIN).await };
+        let Some(mut landscape) = setting.observe() else { return rest(began, DECIDE_AGAIN).await };
+        refuse_unsealed(&mut landscape, |id| self.inbox.replica_lacks_copies(id));
         // A balancer can be the code of a user. Clients are served without balancers too.
         let decide = || self.controller.lock().next(self.start.elapsed(), &landscape).0;
         let Ok(decision) = base_task::isolated("balancer").catch(decide) else {
@@ -154,6 +155,25 @@ impl Balancing {
     }
 }
 
+/// Keeps the balancers from recovering one of eight ranges from a replica on this node that `lacks_copies` of its
+/// sessions, because the range would continue empty. This node may not know yet whether the move has ended. If it has
+/// not, the single range gives it up, so the range needs no recovery.
+fn refuse_unsealed(landscape: &mut Landscape, lacks_copies: impl Fn(u64) -> bool) {
+    if landscape.store != SESSIONS {
+        return;
+    }
+    let me = landscape.me;
+    // A complete Raft log has all copies, even if the replica has not applied them yet.
+    for survey in landscape.surveys.iter_mut().filter(|survey| survey.refusal.is_none() && !survey.complete) {
+        let is_here = survey.members.iter().any(|member| Some(member.replica) == survey.best && member.node == me);
+        if is_here && Division::Spread.ranges().contains(&survey.range.id) && lacks_copies(survey.range.id) {
+            let why = "its surviving replica never got its sessions from range 0; start another node of the range, or \
+                       give up these sessions with `hermod recover`";
+            survey.refusal = Some(why.to_owned());
+        }
+    }
+}
+
 /// Waits after a decision that has begun at `began`, and returns what is left of the `pause` until the next one. Each
 /// change in gossip causes a decision. Without this wait, they would take the thread from Raft on a busy machine.
 async fn rest(began: Instant, pause: Duration) -> Duration {
@@ -162,4 +182,55 @@ async fn rest(began: Instant, pause: Duration) -> Duration {
         sleep(rest).await;
     }
     pause - rest
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use base_kv_api::balance::{Balancer, Role};
+    use base_kv_api::recovery::{Answer, Member, Standing};
+    use base_kv_balance::{Recovery, RecoveryMode};
+    use base_types::{Incarnation, NodeId, NodeRun};
+
+    /// Returns the survey of a range of whose three voters only the one on node 1 is left.
+    fn survey(id: u64) -> Survey {
+        let standing = Standing {
+            role: Role::Follower,
+            term: 1,
+            last: (1, 1),
+            committed: 1,
+            working: false,
+            working_since: None,
+            promised: None,
+        };
+        let member = |(id, answer): (u64, Answer)| Member { replica: id.into(), node: NodeId(id), votes: true, answer };
+        Survey {
+            range: RangeId { id, lineage: 1, epoch: 1 },
+            config: 1,
+            members: (1..).zip([Answer::Here(standing), Answer::Gone, Answer::Gone]).map(member).collect(),
+            best: Some(1.into()),
+            refusal: None,
+            complete: false,
+            lost_at_most: None,
+            lost_probably: None,
+        }
+    }
+
+    #[test]
+    fn the_lossy_mode_recovers_all_ranges_except_those_that_would_continue_empty() {
+        // Only the replica of range 9 has its sessions.
+        let recovered = |surveys: Vec<Survey>| {
+            let run = NodeRun { node: NodeId(1), incarnation: Incarnation(1) };
+            let mut landscape = Landscape { surveys, ..Landscape::alone(run, SESSIONS, Vec::new()) };
+            refuse_unsealed(&mut landscape, |id| id != 9);
+            match Recovery::new(RecoveryMode::Lossy, Duration::ZERO).balance(Duration::ZERO, &landscape) {
+                Decision::Now(Command::Recover(order)) => Some(order.range.id),
+                _ => None,
+            }
+        };
+        assert_eq!(recovered(vec![survey(8)]), None);
+        assert_eq!(recovered(vec![survey(8), survey(9)]), Some(9));
+        assert_eq!(recovered(vec![survey(0)]), Some(0));
+        assert_eq!(recovered(vec![Survey { complete: true, ..survey(8) }]), Some(8));
+    }
 }
