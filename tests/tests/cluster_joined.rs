@@ -162,7 +162,7 @@ fn two_clusters_with_data_wait_for_an_operator_who_archives_one_and_imports_it()
     watcher.subscribe("wills", 1)?;
     for _ in 0..2 {
         let told = archive(&cluster, asked, &["import"])?;
-        assert!(told.contains("was imported"), "{told}");
+        assert!(told.contains("was imported") && told.contains("even those of a deleted tenant"), "{told}");
         let list = cluster.run(asked, &["stream", "list"])?.1;
         let copy = list.split_whitespace().find(|word| word.starts_with("t-archived-")).expect(&list);
         let archived = cluster.run(asked, &["stream", "read", copy])?.1;

@@ -47,7 +47,8 @@ enum Action {
     /// Merge archived sessions, queued messages, streams and retained messages into the current data
     ///
     /// Existing sessions keep their state and gain the archived subscriptions and messages. Existing retained messages
-    /// are not replaced. Importing the same archive again has no effect.
+    /// are not replaced. Importing the same archive again has no effect. An import can bring back deleted data, even
+    /// that of a deleted tenant.
     Import {
         /// Archive names from `hermod archive list`. Default: all archives created when this cluster joined another one
         archives: Vec<String>,
@@ -104,6 +105,12 @@ pub fn run_archive(args: &ArchiveArgs) -> Result<(), CliError> {
             if named.is_empty() {
                 return output::line(
                     "nothing to import: this node has no archive that was created when its cluster joined another one",
+                );
+            }
+            if known.iter().any(|archive| archive.store != "dist" && named.contains(&archive.replica)) {
+                output::warn(
+                    "an import can bring back deleted sessions, streams and retained messages, even those of a deleted \
+                     tenant; delete them again afterwards",
                 );
             }
             let (mut unfinished, mut with_metadata) = (Vec::new(), Vec::new());
