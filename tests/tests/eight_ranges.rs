@@ -97,7 +97,7 @@ fn a_replica_that_missed_the_move_is_not_taken_for_complete() -> io::Result<()> 
     let has_logged = |text: &str, node: usize| fs::read_to_string(&logs[node]).is_ok_and(|log| log.contains(text));
     let mut control = Client::connect(cluster.mqtt(0), &Connect::clean(Level::V5, "control"))?;
     Client::connect(cluster.mqtt(0), &Connect::persistent(Level::V5, "meter"))?.subscribe("orders", 1)?;
-    // With so much data, the node is nearly always killed before it has everything.
+    // With so much data, the node is killed long before it has everything.
     for _ in 0..40 {
         assert_eq!(control.publish("orders", &"x".repeat(200_000), 1, false)?, 0);
     }
@@ -106,12 +106,19 @@ fn a_replica_that_missed_the_move_is_not_taken_for_complete() -> io::Result<()> 
     cluster.kill(3)?;
     wait_until("the sessions have moved", LIMIT, || Ok((0..3).all(|node| has_logged("now spread over", node))))?;
     (0..2).try_for_each(|node| cluster.kill(node))?;
+    cluster.recover_by_itself(Some("{mode: lossy, timeoutMillis: 0, timeoutAfterStartMillis: 0}"));
     cluster.launch(3)?;
 
-    wait_until("the command keeps all sessions, or asks before it gives them up", LIMIT, || {
-        let (code, text) = cluster.run(3, &["recover", "--yes"])?;
+    let says = |command: &[&str], words: &str| -> io::Result<bool> {
+        let (_, text) = cluster.run(3, command)?;
         assert!(!has_logged("begins without sessions", 3), "{text}");
-        Ok(code == Some(0) || code == Some(1) && text.contains("will be lost") && text.contains("--force"))
+        Ok(text.contains(words))
+    };
+    wait_until("the balancer leaves a range to the operator", LIMIT, || {
+        says(&["balancer", "list"], "never got its sessions")
+    })?;
+    wait_until("the command asks before it gives up sessions", LIMIT, || {
+        says(&["recover", "--yes"], "will be lost, because no replica with this data is left")
     })
 }
 
