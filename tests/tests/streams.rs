@@ -181,6 +181,24 @@ fn pages_of_a_search_have_each_message_once() -> io::Result<()> {
 }
 
 #[test]
+fn a_search_without_a_filter_has_the_dollar_topics() -> io::Result<()> {
+    let node = Node::start_default()?;
+    let acl = node.scratch().join("acl");
+    fs::write(&acl, "topic write dev/#\ntopic write $aws/#\n")?;
+    run(&node, &format!("acl set {}", acl.display()))?;
+    run(&node, "stream create t dev/# $aws/#")?;
+    let mut device = connected(node.mqtt(), &clean("device"))?;
+    for topic in ["dev/1", "$aws/1"] {
+        assert_eq!(device.publish(topic, "x", 1, false)?, 0);
+    }
+    let found = |text: String| ["dev/1", "$aws/1"].map(|topic| text.contains(topic));
+    assert_eq!(found(run(&node, "stream read t")?), [true, true]);
+    assert_eq!(found(node.get("/api/v1/streams/t/messages")?.1), [true, true]);
+    assert_eq!(found(run(&node, "stream read t #")?), [true, false]);
+    Ok(())
+}
+
+#[test]
 fn mistakes_are_refused_with_their_cause() -> io::Result<()> {
     let node = node()?;
     for (command, cause) in [

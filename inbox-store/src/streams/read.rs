@@ -46,6 +46,8 @@ pub(crate) enum StreamQuery {
     /// Like [`Self::Read`], with the dates of the stream.
     ReadDated(Read),
     Census(StreamId, Cut),
+    /// Like [`Self::ReadDated`], with [`Read::ignores_filter`].
+    ReadUnfiltered(Read),
 }
 
 /// Outcome of a look at the state in memory.
@@ -74,6 +76,9 @@ impl SessionRange {
         Ok(Bytes::from(match query {
             StreamQuery::Read(read) => encode(&self.read_stream_here(read).await?.0, Vec::new()),
             StreamQuery::ReadDated(read) => encode(&self.read_stream_here(read).await?, Vec::new()),
+            StreamQuery::ReadUnfiltered(read) => {
+                encode(&self.read_stream_here(Read { ignores_filter: true, ..read }).await?, Vec::new())
+            }
             StreamQuery::Definitions => encode(&self.definitions_here(), Vec::new()),
             StreamQuery::Describe(tenant) => encode(&self.describe_here(tenant).await?, Vec::new()),
             StreamQuery::Divide(id, cut) => encode(&self.divide_here(id, cut).await?, Vec::new()),
@@ -93,7 +98,9 @@ impl SessionRange {
         let (mut page, dates) = if !self.is_remote() {
             self.read_stream_here(read).await?
         } else if self.has_details() {
-            self.ask_leader(StreamQuery::ReadDated(read)).await?
+            let query =
+                if read.ignores_filter { StreamQuery::ReadUnfiltered(read) } else { StreamQuery::ReadDated(read) };
+            self.ask_leader(query).await?
         } else {
             (self.ask_leader(StreamQuery::Read(read)).await?, Dates::default())
         };
@@ -300,6 +307,7 @@ fn read_parts(
     keys: &dyn KvRead,
 ) -> Result<Vec<Part>, KvError> {
     let mut room = Room { messages: read.max_messages, bytes: read.max_bytes, scanned: SCANNED_MAX };
+    let filter = (!read.ignores_filter).then_some(&read.filter);
     let read_part = |(log, mut cursor): (Log, Cursor)| {
         if !needs_disk(read, &log, &cursor) {
             return Ok(part(&log, cursor, Vec::new()));
@@ -310,7 +318,7 @@ fn read_parts(
         }
         cursor.offset = Some(from.max(log.bounds.first));
         // Retention may have removed more since the bounds were copied.
-        let (records, first) = scan(&log, &mut cursor, Some(&read.filter), &mut room, keys)?;
+        let (records, first) = scan(&log, &mut cursor, filter, &mut room, keys)?;
         let removed = missed(read, cursor.partition, from..first.unwrap_or(log.bounds.first), tallies, keys)?;
         Ok(Part { removed, ..part(&log, cursor, records) })
     };

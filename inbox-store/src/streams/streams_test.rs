@@ -44,7 +44,17 @@ pub(crate) async fn join(streams: Streams<'_>, number: u64) {
 
 fn request(cursor: Cursor) -> Read {
     let (stream, filter, start, cursors) = (stream().id, group().filter, Start::First, vec![cursor]);
-    Read { stream, filter, worker: None, start, cursors, max_messages: 999, max_bytes: 1 << 20, waits: false }
+    Read {
+        stream,
+        filter,
+        worker: None,
+        start,
+        cursors,
+        max_messages: 999,
+        max_bytes: 1 << 20,
+        waits: false,
+        ignores_filter: false,
+    }
 }
 
 fn first_part(page: Page) -> Part {

@@ -87,6 +87,10 @@ pub struct Read {
     pub max_bytes: usize,
     /// Whether the read waits up to a second until a cursor changes.
     pub waits: bool,
+    /// Whether all messages are wanted, which no filter can say: `#` does not match the topics that start with `$`.
+    /// A leader that runs release 0.3.0 applies the filter anyway.
+    #[serde(skip)]
+    pub ignores_filter: bool,
 }
 
 /// Message in a partition.

@@ -140,9 +140,8 @@ struct SkipArgs {
 struct ReadArgs {
     /// Name of the stream
     name: String,
-    /// Topic or topic filter
-    #[arg(default_value = "#")]
-    filter: String,
+    /// Topic or topic filter. Default: all messages, including topics that start with `$`
+    filter: Option<String>,
     /// Start position: `first`, a relative time such as -1h, or a timestamp such as 2026-12-01T08:00Z
     #[arg(long, value_name = "TIME", default_value = "first", allow_hyphen_values = true)]
     from: String,
@@ -396,8 +395,12 @@ impl StreamArgs {
         let payload_bytes = self.access.json.then(|| u32::MAX.to_string());
         loop {
             let limit = (wanted - printed).min(1000).to_string();
-            let given = [("filter", filter), ("from", from), ("to", to), ("limit", &limit)];
-            let optional = [("after", after.as_deref()), ("payloadBytes", payload_bytes.as_deref())];
+            let given = [("from", from), ("to", to), ("limit", &limit)];
+            let optional = [
+                ("filter", filter.as_deref()),
+                ("after", after.as_deref()),
+                ("payloadBytes", payload_bytes.as_deref()),
+            ];
             let parameters = [&given.map(|(name, value)| (name, Some(value.as_str())))[..], &optional].concat();
             let page: StreamPage = read(node.get(&path(&format!("/streams/{}/messages", escape(name)), &parameters))?)?;
             printed += page.messages.len();

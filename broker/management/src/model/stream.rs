@@ -202,7 +202,7 @@ pub struct GroupChoice {
 pub struct StreamSearch {
     /// Name of the stream.
     pub name: String,
-    /// Topic filter that selects the messages; `#` by default.
+    /// Topic filter that selects the messages. Without it, all are selected, including topics that start with `$`.
     pub filter: Option<String>,
     /// Beginning: `first` (the default), a time ago such as `-1h`, or a time such as `2026-12-01T08:00Z`.
     pub from: Option<String>,

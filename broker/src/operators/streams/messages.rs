@@ -70,6 +70,7 @@ impl Nodes {
     ) -> Result<StreamPage, AskError> {
         let (began, today) = (Instant::now(), self.node.today());
         let now = today.date();
+        let ignores_filter = wanted.filter.is_none();
         let filter = TopicFilter::new(wanted.filter.unwrap_or_else(|| "#".to_owned()));
         let filter = filter.map_err(|error| refused(format_args!("this is no topic filter: {error}")))?;
         let start = Start::parse(wanted.from.as_deref().unwrap_or("first"), now).map_err(refused)?;
@@ -100,6 +101,7 @@ impl Nodes {
                 max_messages: limit.div_ceil(4),
                 max_bytes: PART_BYTES,
                 waits: false,
+                ignores_filter,
             };
             let parts = try_join_all(search.cursors.iter().map(|cursor| self.read_part(stream, read(cursor)))).await?;
             let dates: Vec<_> = parts.iter().map(|part| part.dates.clone()).collect();
@@ -131,6 +133,7 @@ impl Nodes {
             max_messages: 1,
             max_bytes: PART_BYTES,
             waits: false,
+            ignores_filter: false,
         };
         let Part { mut records, dates, .. } = self.read_part(stream, read).await.ok()?;
         let record = records.pop().filter(|record| record.offset == offset)?;

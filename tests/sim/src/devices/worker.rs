@@ -114,6 +114,7 @@ impl StreamWorker {
                     max_messages: 1000,
                     max_bytes: 1 << 20,
                     waits: false,
+                    ignores_filter: false,
                 };
                 let Page::Parts(mut parts) = streams.read(&stream, read).await.ok()? else { return None };
                 let part = parts.pop()?;

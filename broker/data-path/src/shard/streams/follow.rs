@@ -145,6 +145,7 @@ impl Follower {
             max_messages: if has_room { PAGE_MESSAGES } else { 0 },
             max_bytes: PAGE_BYTES,
             waits: has_room,
+            ignores_filter: false,
         }
     }
 
