@@ -4,13 +4,12 @@
 
 use hermod_tests::lab::{Cluster, ClusterSetup, Net};
 use hermod_tests::wire::{Connect, Level, Will};
-use hermod_tests::{Client, wait_until};
+use hermod_tests::{Client, Node, wait_until};
 use std::collections::BTreeSet;
-use std::io;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::thread;
 use std::time::Duration;
+use std::{fs, io, thread};
 use tempfile::TempDir;
 
 const LIMIT: Duration = Duration::from_secs(300);
@@ -96,6 +95,34 @@ fn refuses(cluster: &Cluster) -> io::Result<usize> {
         Ok(found.is_some())
     })?;
     found.ok_or_else(|| io::Error::other("neither cluster refuses messages"))
+}
+
+#[test]
+fn an_import_adds_a_bridge_only_after_the_sessions_that_get_its_messages() -> io::Result<()> {
+    let (net, scratch, centre) = (Net::loopback(2), TempDir::new()?, Node::start_default()?);
+    let mut cluster = Cluster::prepare(&net, ClusterSetup { voters: 1, ..ClusterSetup::of(2)? }, scratch.path())?;
+    for (node, client_id) in ["stays", "archived"].into_iter().enumerate() {
+        cluster.launch_with_seeds(node, &[node])?;
+        wait_until("the node serves", LIMIT, || Ok(cluster.get(node, "/ready").is_ok_and(|(code, _)| code == 200)))?;
+        persistent(cluster.mqtt(node), client_id)?.subscribe("commands/#", 1)?;
+    }
+    let file = scratch.path().join("centre.yml");
+    let topics = "[{topic: 'commands/#', direction: in}]";
+    fs::write(&file, format!("{{remote: {{url: 'mqtt://{}'}}, topics: {topics}}}", centre.mqtt()))?;
+    let set = ["bridges", "set", "centre", &file.to_string_lossy()];
+    wait_until("the bridge is set", LIMIT, || Ok(cluster.run(1, &set)?.0 == Some(0)))?;
+    meet(&mut cluster)?;
+    wait_until("the archives exist", LIMIT, || Ok(archive(&cluster, 1, &["create", "--yes"]).is_ok()))?;
+    wait_until("the node has joined", LIMIT, || Ok(cluster.run(1, &["client", "stays"])?.0 == Some(0)))?;
+
+    let listed = archive(&cluster, 1, &["list"])?;
+    let metadata = listed.lines().find(|line| line.contains(" dist range ")).and_then(|line| line.split(' ').next());
+    // An unknown archive stops the import at the point where it would add sessions.
+    let stopped = ["archive", "import", "--metadata", metadata.ok_or(io::ErrorKind::NotFound)?, "93ac7ef97f89caa7.1"];
+    wait_until("the import stops", LIMIT, || Ok(cluster.run(1, &stopped)?.1.contains("has no archive")))?;
+    assert_eq!(cluster.run(1, &["bridges"])?.1, "the cluster has no bridge\n");
+    wait_until("the archives are imported", LIMIT, || Ok(archive(&cluster, 1, &["import", "--metadata"]).is_ok()))?;
+    wait_until("the bridge is back", LIMIT, || Ok(cluster.run(0, &["bridges"])?.1.contains("centre")))
 }
 
 #[test]
