@@ -80,9 +80,11 @@ impl Site<'_> {
                 vec![self.outcome(first)?, self.outcome(second)?]
             }
             // The cluster can't be healthy before its restore or promotion.
-            _ if self.cuts_off() && self.load.checker().is_rolling_back() => vec![self.run_cut_off(arguments)?],
+            _ if self.cuts_off() && self.load.checker().is_rolling_back() => {
+                vec![self.run_cut_off(arguments, |_, _| Ok(()))?]
+            }
             _ if self.cuts_off() => self.without_fault(|site| {
-                let outcome = site.run_cut_off(arguments)?;
+                let outcome = site.run_cut_off(arguments, |_, _| Ok(()))?;
                 site.until_healthy()?;
                 site.load.direct_to(&site.members);
                 Ok(vec![outcome])
@@ -118,7 +120,12 @@ impl Site<'_> {
         self.step.get("how").starts_with("cut-off")
     }
 
-    fn run_cut_off(&mut self, arguments: &[&str]) -> io::Result<Outcome> {
+    /// Runs a command at a node that is cut off. If it succeeds, calls `meanwhile` with the node before the cut ends.
+    pub(super) fn run_cut_off(
+        &mut self,
+        arguments: &[&str],
+        meanwhile: impl FnOnce(&mut Self, usize) -> io::Result<()>,
+    ) -> io::Result<Outcome> {
         self.outlast_fault()?;
         let node = self.draw_working()?;
         let may_fork = matches!(arguments, ["recover", ..] | ["region", "promote", ..]);
@@ -132,6 +139,9 @@ impl Site<'_> {
         let command = self.cluster.command_as("cut-off", node, arguments)?;
         let may_succeed = may_fork || matches!(arguments, ["user" | "token" | "ban" | "tenant", ..]);
         let outcome = self.interrupt(command, if may_succeed { LONG_PATIENCE } else { PATIENCE })?;
+        if outcome.0 {
+            meanwhile(self, node)?;
+        }
         let is_lost = self.step.is("how", "cut-off-and-lost");
         if is_lost {
             self.note(format!("  host {} loses its disk", node + 1));

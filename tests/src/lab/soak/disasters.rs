@@ -3,7 +3,7 @@
 use super::accounting::Ledger;
 use super::faults::FaultKind;
 use super::site::{CLIENTS, RUN, Site, TIMEOUT};
-use super::{access, bridge, setup, tenants};
+use super::{access, bridge, setup, streams, tenants};
 use crate::lab::checker::Loss;
 use crate::wire::{Connect, Level};
 use serde_json::Value;
@@ -86,7 +86,7 @@ pub(super) fn restore_cluster(site: &mut Site<'_>) -> io::Result<()> {
 /// their data win, and nothing may be lost.
 pub(super) fn recover(site: &mut Site<'_>) -> io::Result<()> {
     if site.cuts_off() {
-        return site.attempt(&["recover", "--yes"]).map(drop);
+        return site.without_fault(streams::read_through_undone_recovery);
     }
     let is_planted = site.setup.is("plant", "dropped-retained");
     let lost = site.draw_members(site.members.len() / 2 + 1);

@@ -2,12 +2,15 @@
 
 use super::accounting::{Ledger, SETTLES};
 use super::honesty::is_all_well;
-use super::site::{CLIENTS, RUN, Site};
-use crate::Daemon;
+use super::site::{CLIENTS, RUN, Site, TIMEOUT};
+use super::tenants::login;
 use crate::lab::findings::Breach;
+use crate::wire::{Connect, Level};
+use crate::{Client, Daemon};
+use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
-use std::{fs, io};
+use std::{fs, io, thread};
 
 pub(super) const NAME: &str = "main";
 pub(super) const SIZE: &str = "100MB";
@@ -92,6 +95,58 @@ pub(super) fn seek(site: &mut Site<'_>) -> io::Result<()> {
         balance(site, &ledger, "a forward seek")?;
         ledger.close(site)
     })
+}
+
+/// Recovers a cut-off node by mistake, and lets a reader without a group read there. When the recovery is undone, other
+/// messages get the offsets that it has read. It must receive them, or be disconnected.
+pub(super) fn read_through_undone_recovery(site: &mut Site<'_>) -> io::Result<()> {
+    let (mut ledger, mut reader) = (Ledger::open(site)?, None);
+    site.insist(&create(&ledger.tenant, "1MB"))?;
+    let (_, output) = site.run_cut_off(&["recover", "--yes"], |site, node| {
+        let (mqtt, tenant) = (site.cluster.mqtt(node), ledger.tenant.clone());
+        // The node may have no replica of the stream's ranges.
+        match site.beside_clients(TIMEOUT, move || read_ahead(mqtt, &tenant))? {
+            Ok(client) => reader = Some(client),
+            Err(error) => site.note(format!("  the recovered node serves no reader: {error}")),
+        }
+        Ok(())
+    })?;
+    site.note(format!("  `hermod recover --yes` says: {}", output.lines().last().unwrap_or_default()));
+    site.until_healthy()?;
+    site.load.direct_to(&site.members);
+    if let Some(mut reader) = reader {
+        ledger.publish(site, "data", 5, 1)?;
+        site.require(Breach::Lost, SETTLES, |_| {
+            let Ok(messages) = reader.drain() else { return Ok(None) };
+            ledger.owed().retain(|number| messages.iter().all(|message| message.payload != number.to_string()));
+            let missing = ledger.owed().len();
+            Ok((missing > 0).then(|| format!("after an undone recovery, a connected reader lacks {missing} messages")))
+        })?;
+    }
+    ledger.close(site)
+}
+
+/// Returns a reader without a group that has received messages which only this node has.
+fn read_ahead(mqtt: SocketAddr, tenant: &str) -> io::Result<Client> {
+    const COUNT: usize = 10;
+    let mut reader = login(mqtt, tenant, Connect::clean(Level::V5, "reader"))?;
+    reader.subscribe("$share/stream:side/#", 1)?;
+    // The ledger publishes with this client id too, and so to the same partition.
+    let mut sensor = login(mqtt, tenant, Connect::clean(Level::V5, "sensor"))?;
+    for _ in 0..COUNT {
+        if let code @ 0x80.. = sensor.publish("data", "abandoned", 1, false)? {
+            return Err(io::Error::other(format!("a message is refused with {code:#x}")));
+        }
+    }
+    let mut received = 0;
+    for _ in 0..40 {
+        received += reader.drain()?.len();
+        if received >= COUNT {
+            return Ok(reader);
+        }
+        thread::sleep(Duration::from_millis(50));
+    }
+    Err(io::Error::other(format!("only {received} of {COUNT} messages arrive")))
 }
 
 /// Overfills a stream whose tenant has a storage quota and an offline client. Retention must make room, and count the
