@@ -11,7 +11,7 @@ use crate::remote::follow::ask;
 use crate::remote::query::Query;
 use crate::schema::stream::{Position, decode_record, group_key, record_key};
 use crate::schema::{KeyKind, read_numbered};
-use base_kv_api::{KvError, KvRead, Visit};
+use base_kv_api::{KvError, KvRead, RangeId, Visit};
 use base_types::{Message, TenantId, TopicFilter, WallMs, filter_matches};
 use bytes::{Bytes, BytesMut};
 use inbox_api::InboxError;
@@ -102,7 +102,11 @@ impl SessionRange {
                 if read.ignores_filter { StreamQuery::ReadUnfiltered(read) } else { StreamQuery::ReadDated(read) };
             self.ask_leader(query).await?
         } else {
-            (self.ask_leader(StreamQuery::Read(read)).await?, Dates::default())
+            let page = self.ask_leader(StreamQuery::Read(read.clone())).await?;
+            if forgets_recovery(&read, &page, self.lineage()) {
+                return Err(InboxError::Unavailable { cause: "the leader of the range is changing".to_owned() });
+            }
+            (page, Dates::default())
         };
         if let Page::Parts(parts) = &mut page {
             parts.iter_mut().for_each(|part| part.dates.clone_from(&dates));
@@ -263,6 +267,16 @@ impl SessionRange {
     }
 }
 
+/// Returns whether a page would move a reader without a group back, although `range` does not show that the recovery
+/// was undone. Release 0.3.0 also reports no recovery if it loses its replica during a read.
+fn forgets_recovery(read: &Read, page: &Page, range: Option<RangeId>) -> bool {
+    let Page::Parts(parts) = page else { return false };
+    read.worker.is_none()
+        && read.cursors.iter().any(|asked| asked.recovered_at > 0)
+        && parts.iter().any(|part| part.cursor.recovered_at == 0)
+        && range.is_none_or(|range| range.recovered_at().is_some())
+}
+
 fn needs_disk(read: &Read, log: &Log, cursor: &Cursor) -> bool {
     let may_read = read.worker.is_none() || cursor.hold.is_some_and(|hold| !hold.is_ending);
     may_read && cursor.offset.is_none_or(|offset| read.max_messages > 0 && offset < log.bounds.next)
@@ -362,4 +376,22 @@ pub(super) fn scan(
         |(offset, time, length)| Ok(Record { offset, time, message: Message::decode(buffer.split_to(length))? });
     let records = result.and_then(|()| found.into_iter().map(record).collect());
     Ok((records.map_err(corrupt("read a message of a stream"))?, first))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::streams::streams_test::request;
+
+    #[test]
+    fn an_old_leader_undoes_a_recovery_only_if_the_range_shows_it() {
+        let first = RangeId { id: 0, lineage: 1, epoch: 1 };
+        let recovered = first.recovered(WallMs(1_800_000_000_000), 0, 1);
+        let cursor = |recovered_at| Cursor { recovered_at, ..Cursor::new(0) };
+        let forgets = |asked, answered, range| {
+            forgets_recovery(&request(cursor(asked)), &Page::Parts(vec![Part::empty(cursor(answered))]), range)
+        };
+        assert_eq!([Some(recovered), None, Some(first)].map(|range| forgets(5, 0, range)), [true, true, false]);
+        assert!(!forgets(5, 5, Some(recovered)) && !forgets(0, 0, None));
+    }
 }

@@ -42,7 +42,7 @@ pub(crate) async fn join(streams: Streams<'_>, number: u64) {
     streams.join(&stream(), &group(), (worker(number), &client("w")), Start::First, None).await.unwrap();
 }
 
-fn request(cursor: Cursor) -> Read {
+pub(super) fn request(cursor: Cursor) -> Read {
     let (stream, filter, start, cursors) = (stream().id, group().filter, Start::First, vec![cursor]);
     Read {
         stream,
