@@ -90,6 +90,11 @@ fn a_range_without_any_replica_goes_on_empty_after_a_confirmation() -> io::Resul
 /// A node fails while the sessions are copied to it, and later has the only replica of some ranges.
 #[test]
 fn a_replica_that_missed_the_move_is_not_taken_for_complete() -> io::Result<()> {
+    wait_until("a node is killed before it has all copies", LIMIT, recover_from_a_node_that_missed_the_move)
+}
+
+/// Returns `false` if the node was killed too late, so that the balancer could recover one of the eight ranges from it.
+fn recover_from_a_node_that_missed_the_move() -> io::Result<bool> {
     let (net, scratch) = (Net::loopback(4), TempDir::new()?);
     let setup = ClusterSetup { moves_sessions: true, ..ClusterSetup::of(3)? };
     let mut cluster = Cluster::start(&net, setup, scratch.path(), LIMIT)?;
@@ -97,7 +102,7 @@ fn a_replica_that_missed_the_move_is_not_taken_for_complete() -> io::Result<()> 
     let has_logged = |text: &str, node: usize| fs::read_to_string(&logs[node]).is_ok_and(|log| log.contains(text));
     let mut control = Client::connect(cluster.mqtt(0), &Connect::clean(Level::V5, "control"))?;
     Client::connect(cluster.mqtt(0), &Connect::persistent(Level::V5, "meter"))?.subscribe("orders", 1)?;
-    // With so much data, the node is killed long before it has everything.
+    // With so much data, the node is nearly always killed before it has everything.
     for _ in 0..40 {
         assert_eq!(control.publish("orders", &"x".repeat(200_000), 1, false)?, 0);
     }
@@ -114,12 +119,18 @@ fn a_replica_that_missed_the_move_is_not_taken_for_complete() -> io::Result<()> 
         assert!(!has_logged("begins without sessions", 3), "{text}");
         Ok(text.contains(words))
     };
-    wait_until("the balancer leaves a range to the operator", LIMIT, || {
-        says(&["balancer", "list"], "never got its sessions")
+    let is_left_to_operator = || says(&["balancer", "list"], "never got its sessions");
+    let is_recovered = |id| has_logged(&format!("RecoveryBalancer: range {id}@"), 3);
+    wait_until("the balancer decides", LIMIT, || {
+        Ok(is_left_to_operator()? || Division::Spread.ranges().any(is_recovered))
     })?;
+    if !is_left_to_operator()? {
+        return Ok(false);
+    }
     wait_until("the command asks before it gives up sessions", LIMIT, || {
         says(&["recover", "--yes"], "will be lost, because no replica with this data is left")
-    })
+    })?;
+    Ok(true)
 }
 
 /// Returns how many messages full queues have dropped on all nodes together.
