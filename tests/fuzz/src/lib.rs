@@ -11,6 +11,7 @@ use cap::Cap;
 use dist_worker::DistCoproc;
 pub use http::http_request;
 use inbox_store::{InboxConfig, InboxCoproc};
+use metadata_store::{MetadataCoproc, Scope, Table, Tables, Usage};
 use mqtt_auth::{Permissions, Principal, Rules, Subscribing, UserName, Users};
 use retain_store::RetainCoproc;
 use std::alloc::System;
@@ -99,28 +100,46 @@ fn parts(mut data: &[u8]) -> Vec<Bytes> {
 }
 
 fn stores() -> [Box<dyn Coproc>; 3] {
-    [
-        Box::new(InboxCoproc::new(InboxConfig::new(NodeId(1))).0),
-        Box::new(RetainCoproc::new().0),
-        Box::new(DistCoproc::new(NodeRun { node: NodeId(1), incarnation: Incarnation(1) }).0),
-    ]
+    [Box::new(InboxCoproc::new(InboxConfig::new(NodeId(1))).0), Box::new(RetainCoproc::new().0), Box::new(routes())]
 }
 
-/// Applies the commands to each store, as replicas do with committed log entries. An invalid command gets an error
-/// reply, and changes nothing.
+fn routes() -> DistCoproc {
+    DistCoproc::new(NodeRun { node: NodeId(1), incarnation: Incarnation(1) }).0
+}
+
+/// Applies commands as replicas do with committed log entries, and returns the resulting keys.
+fn apply(store: &mut dyn Coproc, commands: &[Bytes]) -> MemSpace {
+    let mut space = MemSpace::default();
+    for (command, index) in commands.iter().zip(1..) {
+        let mut overlay = Overlay::new(&space);
+        let cx = ApplyCx { index, position: 0, stamped: WallMs(index) };
+        store.mutate(&cx, command, &mut overlay).expect("a store in memory does not fail");
+        let writes = overlay.into_writes();
+        space.write(&writes);
+        store.applied();
+    }
+    store.reset(&space).expect("a store can read the keys that it has written");
+    space
+}
+
+/// Applies the commands to each store. An invalid command gets an error reply, and changes nothing.
 pub fn store_commands(data: &[u8]) {
     let commands = parts(data);
     for mut store in stores() {
-        let mut space = MemSpace::default();
-        for (command, index) in commands.iter().zip(1..) {
-            let mut overlay = Overlay::new(&space);
-            let cx = ApplyCx { index, position: 0, stamped: WallMs(index) };
-            store.mutate(&cx, command, &mut overlay).expect("a store in memory does not fail");
-            let writes = overlay.into_writes();
-            space.write(&writes);
-            store.applied();
-        }
-        store.reset(&space).expect("a store can read the keys that it has written");
+        apply(&mut *store, &commands);
+    }
+}
+
+/// Applies the commands to the metadata tables. The recorded size of each table must be that of its rows.
+pub fn metadata_commands(data: &[u8]) {
+    const PREFIX_AND_FORMAT: &[u8] = &[0x80, 1];
+    let commands: Vec<Bytes> = parts(data).iter().map(|part| [PREFIX_AND_FORMAT, &part[..]].concat().into()).collect();
+    let space = apply(&mut MetadataCoproc::new(routes()).0, &commands);
+    for scope in Table::ALL.map(Scope::Table) {
+        let rows = Tables(&space).page(&scope, None, usize::MAX).expect("the rows can be read");
+        let bytes = rows.iter().map(|(key, row)| (key.name.len() + row.value.len()) as u64).sum();
+        let usage = Tables(&space).usage(&scope).expect("the size can be read");
+        assert_eq!(usage, Usage { rows: rows.len() as u64, bytes }, "{scope:?}");
     }
 }
 
