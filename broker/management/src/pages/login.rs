@@ -32,8 +32,8 @@ pub(super) struct To {
 
 /// Returns the page to open after the login: `to` if it is a page of the dashboard, otherwise the overview.
 fn own_page(to: &str) -> &str {
-    // An HTTP header can't contain control characters.
-    if to.starts_with("/ui/") && !to.contains(|c: char| c == '\\' || c.is_control()) { to } else { "/ui/overview" }
+    // A URL in an HTTP header has only visible ASCII characters.
+    if to.starts_with("/ui/") && to.chars().all(|c| c.is_ascii_graphic() && c != '\\') { to } else { "/ui/overview" }
 }
 
 /// Returns a cookie with the id of a login. Browsers don't tell the ports of a host apart. But they send a cookie
@@ -100,9 +100,8 @@ mod tests {
     #[test]
     fn a_login_leads_to_a_page_of_this_site_only() {
         assert_eq!(own_page("/ui/clients"), "/ui/clients");
-        for other in
-            ["", "//elsewhere.example", "https://elsewhere.example", "/ui/\\elsewhere", "/api/v1/clients", "/ui/\u{1}"]
-        {
+        let elsewhere = ["", "//elsewhere.example", "https://elsewhere.example", "/ui/\\elsewhere", "/api/v1/clients"];
+        for other in elsewhere.into_iter().chain(["/ui/\u{1}", "/ui/\u{e4}"]) {
             assert_eq!(own_page(other), "/ui/overview");
         }
     }
