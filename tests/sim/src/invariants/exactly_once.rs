@@ -1,9 +1,13 @@
 //! QoS 2 is exactly once (promise P3, MQTT 5.0 §4.3.3). A message published with QoS 2 enters the queue of a subscriber
 //! once, however often its PUBLISH was repeated, and reaches the application once. A message that nobody sent is a
 //! violation too.
+//!
+//! A recovery without proof that it lost nothing makes the broker forget the packet IDs of publishers
+//! (`docs/decisions/packet-ids.md`). Only a message that waited for its PUBREC at that moment may arrive again.
 
 use crate::devices::FIRST_WITH_WILL;
-use crate::history::History;
+use crate::history::{History, Published};
+use crate::node::SESSIONS;
 use base_types::QoS;
 use std::collections::BTreeMap;
 
@@ -24,7 +28,7 @@ pub(crate) fn check(history: &History) -> Vec<String> {
                 delivery.message, delivery.topic, published.topic
             ));
         }
-        if published.qos != QoS::ExactlyOnce {
+        if published.qos != QoS::ExactlyOnce || was_forgotten(history, published) {
             continue;
         }
         let key = (&delivery.subscriber, delivery.message);
@@ -43,4 +47,9 @@ pub(crate) fn check(history: &History) -> Vec<String> {
         }
     }
     wrong
+}
+
+fn was_forgotten(history: &History, message: &Published) -> bool {
+    let mut unproven = history.recoveries.iter().filter(|it| it.store == SESSIONS && it.report.lost_at_most != Some(0));
+    unproven.any(|recovery| message.first_sent_at < recovery.at && message.acked_at.is_none_or(|at| at >= recovery.at))
 }
