@@ -272,6 +272,8 @@ const ANONYMOUS: Login = (None, None);
 const ANN: Login = (Some("ann"), None);
 const BOSS: Login = (Some("boss"), None);
 const ANN_WITH_TOKEN: Login = (Some("ann"), Some("rules: [{allow: all, topics: '#'}]"));
+const DENIED_A_JOB: Login =
+    (Some("ann"), Some("rules: [{deny: subscribe, topics: jobs/x}, {allow: all, topics: '#'}]"));
 
 fn login((user, password): Login, connect: Connect) -> Connect {
     Connect { username: user.map(Into::into), password: password.map(Into::into), ..connect }
@@ -283,6 +285,23 @@ async fn start_with_tokens(size: u64, division: Division) -> Cluster {
     let cluster = Cluster::start_divided(size, RetainConfig::default(), access, division).await;
     set_rules(&cluster, "topic read news\nuser ann\ntopic read news\ntopic read own\nuser boss\ntopic #");
     cluster
+}
+
+#[tokio::test]
+async fn a_denied_job_that_another_node_returns_reaches_the_authorized_member() {
+    const JOBS: usize = 24;
+    let cluster = start_with_tokens(2, Division::Whole).await;
+    let mut allowed = cluster.connect(0, login(ANN_WITH_TOKEN, persistent(Version::V5, "a"))).await;
+    let mut stored = cluster.connect(0, login(DENIED_A_JOB, persistent(Version::V5, "b"))).await;
+    let mut live = cluster.connect(1, login(DENIED_A_JOB, clean(Version::V5, "c"))).await;
+    for member in [&mut allowed, &mut stored, &mut live] {
+        member.subscribe("$share/group/jobs/#", QoS::AtLeastOnce).await;
+    }
+    let mut publisher = cluster.connect(0, login(BOSS, clean(Version::V5, "publisher"))).await;
+    for _ in 0..JOBS {
+        publisher.publish(publish("jobs/x", "job", QoS::AtLeastOnce, 1)).await;
+        assert_eq!(allowed.payload().await, "job");
+    }
 }
 
 #[tokio::test]

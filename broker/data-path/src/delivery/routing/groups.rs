@@ -5,6 +5,7 @@ use crate::delivery::batch::BatchTarget;
 use crate::delivery::live::{LiveTable, Target};
 use crate::delivery::node::Node;
 use crate::delivery::routing::chosen::insert_for;
+use crate::delivery::routing::redistribute::is_passed_on;
 use crate::delivery::routing::to_receiver;
 use crate::records::counters;
 use base_types::{ClientId, ClientKey, Message, NodeId, NodeRun, QoS, SharedFilter, SharedMode, TenantId};
@@ -152,6 +153,11 @@ impl Node {
             self.inbox.may_live(&ClientKey { tenant: tenant.clone(), client: it.client.clone() }, it.incarnation)
         };
         let group = GroupMatch { inboxes: group.inboxes.iter().filter(may_live).cloned().collect(), ..group.clone() };
+        // Another node has returned a denied message. From now on it only moves to higher ids, so it must skip none.
+        if !tried.is_empty() && is_passed_on(message) {
+            let clean = self.pick_clean(tenant, &group, message, tried);
+            return clean.or_else(|| self.pick_lowest(tenant, &group, message, |_| true));
+        }
         self.pick(tenant, &group, message, &self.live_read(), tried)
     }
 
@@ -167,19 +173,36 @@ impl Node {
         let (tenant, mut matches) = (&denied.tenant, Matches::default());
         self.dist.matches(tenant, &message.topic, &mut matches);
         let group = matches.groups.iter().find(|group| *group.filter == *shared)?;
-        let clean = GroupMatch { inboxes: Vec::new().into(), ..group.clone() };
-        if is_first && let Some(picked) = self.pick(tenant, &clean, message, &self.live_read(), &[]) {
+        if is_first && let Some(picked) = self.pick_clean(tenant, group, message, &[]) {
             return Some(picked);
         }
-        let is_away = |member: &InboxMatch| !self.is_connected(tenant, &member.client);
+        self.pick_lowest(tenant, group, message, |id| {
+            *id != denied.client && (is_first || *id > denied.client || !self.is_connected(tenant, id))
+        })
+    }
+
+    /// Like [`Self::pick`], among the members without a persistent session.
+    fn pick_clean(&self, tenant: &TenantId, group: &GroupMatch, message: &Message, tried: &[NodeId]) -> Option<Picked> {
+        let clean = GroupMatch { inboxes: Vec::new().into(), ..group.clone() };
+        self.pick(tenant, &clean, message, &self.live_read(), tried)
+    }
+
+    /// Chooses the persistent session with the lowest client id that `is_due`. Disconnected sessions come last.
+    fn pick_lowest(
+        &self,
+        tenant: &TenantId,
+        group: &GroupMatch,
+        message: &Message,
+        is_due: impl Fn(&ClientId) -> bool,
+    ) -> Option<Picked> {
         let candidates = group.inboxes.iter().filter(|member| {
-            member.client != denied.client
-                && member.options.qos > QoS::AtMostOnce
-                && (is_first || member.client > denied.client || is_away(member))
+            member.options.qos > QoS::AtMostOnce
+                && is_due(&member.client)
                 && !self.is_session_banned(tenant, &member.client, member.incarnation)
                 && self.may_receive(tenant, &member.client, member.incarnation, &message.topic)
         });
-        candidates.min_by_key(|member| (is_away(member), member.client.clone())).cloned().map(Picked::Inbox)
+        let rank = |member: &&InboxMatch| (!self.is_connected(tenant, &member.client), member.client.clone());
+        candidates.min_by_key(rank).cloned().map(Picked::Inbox)
     }
 
     /// Sends a message to another member of a shared subscription, because it could not be delivered to the member

@@ -23,6 +23,11 @@ pub(super) const TRIES: usize = 8;
 /// they don't need the real one.
 const PASSED_ON: &str = "$passed-on";
 
+/// Returns whether a member of a shared subscription has already been denied a message.
+pub(super) fn is_passed_on(message: &Message) -> bool {
+    message.publisher.as_ref().is_some_and(|publisher| publisher.as_str() == PASSED_ON)
+}
+
 /// Topic filters of a session.
 #[derive(Debug)]
 pub(crate) struct Filters {
@@ -116,9 +121,8 @@ pub(crate) fn pass_on_denied(
         if !node.may_receive(tenant, &id.client, incarnation, &message.topic) {
             return node.deliver_to_group(tenant, &group, message, &[]);
         }
-        let publisher = ClientId::new(PASSED_ON).ok();
-        let picked = node.pick_after_denial(id, &group, message, message.publisher != publisher);
-        let marked = Arc::new(Message { publisher, ..Message::clone(message) });
+        let picked = node.pick_after_denial(id, &group, message, !is_passed_on(message));
+        let marked = Arc::new(Message { publisher: ClientId::new(PASSED_ON).ok(), ..Message::clone(message) });
         node.deliver_to_member(picked, tenant, &group, &marked, &[])
     })
 }
