@@ -305,6 +305,29 @@ async fn a_denied_job_that_another_node_returns_reaches_the_authorized_member() 
 }
 
 #[tokio::test]
+async fn a_denied_job_waits_for_an_authorized_member_that_is_banned() {
+    let cluster = start_with_tokens(1, Division::Whole).await;
+    let allowed = || login(ANN_WITH_TOKEN, persistent(Version::V5, "a"));
+    let mut banned = cluster.connect(0, allowed()).await;
+    let mut denied = cluster.connect(0, login(DENIED_A_JOB, persistent(Version::V5, "b"))).await;
+    for member in [&mut banned, &mut denied] {
+        member.subscribe("$share/group/jobs/#", QoS::AtLeastOnce).await;
+    }
+    banned.send(Packet::Disconnect(Default::default())).await;
+    banned.closed().await;
+    let node = &cluster.members[0].node;
+    until("the member is offline", || !node.is_connected(&TenantId::default(), &ClientId::new("a").unwrap())).await;
+    node.bans.set(&TenantId::default(), BanKind::Client, "a", Some(WallMs(u64::MAX)));
+    let mut publisher = cluster.connect(0, login(BOSS, clean(Version::V5, "publisher"))).await;
+    for topic in ["jobs/x", "jobs/marker"] {
+        publisher.publish(publish(topic, topic, QoS::AtLeastOnce, 1)).await;
+    }
+    assert_eq!(denied.payload().await, "jobs/marker");
+    node.bans.set(&TenantId::default(), BanKind::Client, "a", None);
+    assert_eq!(cluster.connect(0, allowed()).await.payload().await, "jobs/x");
+}
+
+#[tokio::test]
 async fn a_session_is_filtered_by_the_rules_of_its_latest_login() {
     let cluster = start_with_tokens(1, Division::Whole).await;
     let mut publisher = cluster.connect(0, login(BOSS, clean(Version::V5, "publisher"))).await;

@@ -187,7 +187,8 @@ impl Node {
         self.pick(tenant, &clean, message, &self.live_read(), tried)
     }
 
-    /// Chooses the persistent session with the lowest client id that `is_due`. Disconnected sessions come last.
+    /// Chooses the persistent session with the lowest client id that `is_due`. Disconnected sessions come later, and
+    /// banned ones last.
     fn pick_lowest(
         &self,
         tenant: &TenantId,
@@ -198,10 +199,12 @@ impl Node {
         let candidates = group.inboxes.iter().filter(|member| {
             member.options.qos > QoS::AtMostOnce
                 && is_due(&member.client)
-                && !self.is_session_banned(tenant, &member.client, member.incarnation)
                 && self.may_receive(tenant, &member.client, member.incarnation, &message.topic)
         });
-        let rank = |member: &&InboxMatch| (!self.is_connected(tenant, &member.client), member.client.clone());
+        let rank = |member: &&InboxMatch| {
+            let is_banned = self.is_session_banned(tenant, &member.client, member.incarnation);
+            (is_banned, !self.is_connected(tenant, &member.client), member.client.clone())
+        };
         candidates.min_by_key(rank).cloned().map(Picked::Inbox)
     }
 
