@@ -328,6 +328,28 @@ async fn a_denied_job_waits_for_an_authorized_member_that_is_banned() {
 }
 
 #[tokio::test]
+async fn a_denied_job_reaches_a_member_that_connects_while_the_job_waits_at_another_one() {
+    let cluster = start_with_tokens(1, Division::Whole).await;
+    let denied = |id| login(DENIED_A_JOB, persistent(Version::V5, id));
+    let (mut first, mut second) = (cluster.connect(0, denied("b")).await, cluster.connect(0, denied("c")).await);
+    for member in [&mut first, &mut second] {
+        member.subscribe("$share/group/jobs/#", QoS::AtLeastOnce).await;
+    }
+    drop(second);
+    let node = &cluster.members[0].node;
+    until("the member is offline", || !node.is_connected(&TenantId::default(), &ClientId::new("c").unwrap())).await;
+    let mut publisher = cluster.connect(0, login(BOSS, clean(Version::V5, "publisher"))).await;
+    for topic in ["jobs/x", "jobs/marker"] {
+        publisher.publish(publish(topic, topic, QoS::AtLeastOnce, 1)).await;
+    }
+    assert_eq!(first.payload().await, "jobs/marker");
+    let mut allowed = cluster.connect(0, login(ANN_WITH_TOKEN, persistent(Version::V5, "a"))).await;
+    allowed.subscribe("$share/group/jobs/#", QoS::AtLeastOnce).await;
+    let _second = cluster.connect(0, denied("c")).await;
+    assert_eq!(allowed.payload().await, "jobs/x");
+}
+
+#[tokio::test]
 async fn a_session_is_filtered_by_the_rules_of_its_latest_login() {
     let cluster = start_with_tokens(1, Division::Whole).await;
     let mut publisher = cluster.connect(0, login(BOSS, clean(Version::V5, "publisher"))).await;

@@ -22,10 +22,12 @@ pub(super) const TRIES: usize = 8;
 /// Publisher that marks a message as passed on by [`pass_on_denied`]. Shared subscriptions have no No Local option, so
 /// they don't need the real one.
 const PASSED_ON: &str = "$passed-on";
+/// Like [`PASSED_ON`], for a message that visits the members a second time.
+const PASSED_ON_AGAIN: &str = "$passed-on-again";
 
 /// Returns whether a member of a shared subscription has already been denied a message.
 pub(super) fn is_passed_on(message: &Message) -> bool {
-    message.publisher.as_ref().is_some_and(|publisher| publisher.as_str() == PASSED_ON)
+    message.publisher.as_ref().is_some_and(|publisher| matches!(publisher.as_str(), PASSED_ON | PASSED_ON_AGAIN))
 }
 
 /// Topic filters of a session.
@@ -107,7 +109,8 @@ pub(crate) fn pass_on(node: &Arc<Node>, tenant: &TenantId, filters: &Filters, en
 /// number `sent_upto` may have been sent before.
 ///
 /// Only the connection knows the rules of a client with a JWT, so routing could choose such members forever. The
-/// message therefore visits them in the order of their client ids.
+/// message therefore visits them in the order of their client ids. It does so twice, because a member may connect
+/// after the message has passed it by.
 pub(crate) fn pass_on_denied(
     node: &Arc<Node>,
     id: &ClientKey,
@@ -121,8 +124,13 @@ pub(crate) fn pass_on_denied(
         if !node.may_receive(tenant, &id.client, incarnation, &message.topic) {
             return node.deliver_to_group(tenant, &group, message, &[]);
         }
-        let picked = node.pick_after_denial(id, &group, message, !is_passed_on(message));
-        let marked = Arc::new(Message { publisher: ClientId::new(PASSED_ON).ok(), ..Message::clone(message) });
+        let next = node.pick_after_denial(id, &group, message, !is_passed_on(message));
+        let (picked, mark) = match (next, message.publisher.as_ref().map(ClientId::as_str)) {
+            (None, Some(PASSED_ON)) => (node.pick_after_denial(id, &group, message, true), PASSED_ON_AGAIN),
+            (next, Some(PASSED_ON_AGAIN)) => (next, PASSED_ON_AGAIN),
+            (next, _) => (next, PASSED_ON),
+        };
+        let marked = Arc::new(Message { publisher: ClientId::new(mark).ok(), ..Message::clone(message) });
         node.deliver_to_member(picked, tenant, &group, &marked, &[])
     })
 }
