@@ -649,6 +649,7 @@ async fn the_files_of_mosquitto_work_as_they_are() {
     assert_eq!(login(&access, &connect(Some("eve"), "", HERE)).await, Err(Refusal::BadCredentials));
     assert!(access.permissions(&principal(Some("ann"), "c")).may_publish(&topic("a"), Q1, false));
     assert!(!access.permissions(&principal(Some("bob"), "c")).may_connect());
+    assert_eq!(["ann", "bob", "eve", "fay"].map(|name| access.is_in_file(name)), [true, true, true, false]);
 }
 
 #[tokio::test]

@@ -53,6 +53,10 @@ impl Provider for UsersFile {
         }
     }
 
+    fn has_in_file(&self, name: &str) -> bool {
+        self.file.content().has(name)
+    }
+
     fn reload(&self, force: bool) -> Result<bool, ProviderError> {
         Ok(self.file.reload(force)?.is_some())
     }
@@ -120,6 +124,10 @@ impl Provider for DynamicSecurityFile {
         } else {
             Standing::Unknown
         }
+    }
+
+    fn has_in_file(&self, name: &str) -> bool {
+        self.file.content().has(name)
     }
 
     fn rules_for_others(&self) -> Option<Arc<Rules>> {

@@ -35,6 +35,12 @@ pub trait Provider: Send + Sync + 'static {
         Standing::NoList
     }
 
+    /// Returns whether the provider's file has a user with this name, even one who can't log in now.
+    fn has_in_file(&self, name: &str) -> bool {
+        let _ = name;
+        false
+    }
+
     /// Reads the files of the provider again if they have changed, or in any case with `force`. Returns whether
     /// [`Provider::standing`] may give other answers now. The call may block on file I/O.
     ///

@@ -2,11 +2,9 @@
 
 use super::{Access, AccessError, open_providers, open_rules};
 use crate::certificate::Certificate;
-use crate::cluster_users::ClusterAccounts;
 use crate::known_devices::KnownDevices;
 use crate::registry::Setup;
-use crate::{Anonymous, Permissions, Principal, ProviderKind, ProviderSpec, Rights, Standing, UserName};
-use base_types::{ClientId, TenantId};
+use crate::{Anonymous, Permissions, Principal, ProviderKind, ProviderSpec, Rights, Standing};
 use parking_lot::Mutex;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -173,10 +171,7 @@ impl Access {
     /// Returns whether a file has a user of the default tenant with this name, at any listener.
     #[must_use]
     pub fn is_in_file(&self, name: &str) -> bool {
-        let Ok(client) = ClientId::new(name.to_owned()) else { return false };
-        let client = Principal { tenant: TenantId::default(), user: UserName::new(name), client, accepted: None };
-        let mut files = self.all_providers().filter(|(it, _)| it != Certificate::NAME && it != ClusterAccounts::NAME);
-        files.any(|(_, provider)| matches!(provider.standing(&client), Standing::Listed(_)))
+        self.all_providers().any(|(_, provider)| provider.has_in_file(name))
     }
 
     /// Returns the permissions that a client would get with a certificate alone, if this listener accepts that.
