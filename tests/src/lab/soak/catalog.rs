@@ -133,6 +133,7 @@ pub(super) static KINDS: &[Kind] = &[
     action("deny-subscription", Access, revocations::deny_subscription, &[]),
     action("deny-will", Access, revocations::deny_will, &[]),
     action("remove-worker", Access, revocations::remove_worker, &[]),
+    action("deny-worker", Access, revocations::deny_worker, &[]),
     action("try-hostile-names", Access, names::probe, &[]),
     action("move-tenant", Access, tenants::export_delete_restore, &[("command", &["restore", "delete"]), HOW]),
     action("seek-stream", Streams, streams::seek, &[("to", &["first", "now"]), HOW]),

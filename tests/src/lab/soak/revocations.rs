@@ -8,6 +8,7 @@ use crate::lab::findings::Breach;
 use crate::wire::{self, AckKind, Connect, Incoming, Level, Will};
 use crate::{Client, Message};
 use serde_json::{Value, json};
+use std::cell::Cell;
 use std::collections::HashSet;
 use std::net::SocketAddr;
 use std::thread::JoinHandle;
@@ -197,29 +198,62 @@ pub(super) fn remove_worker(site: &mut Site<'_>) -> io::Result<()> {
         };
         // These workers read nothing, so they acknowledge nothing.
         let _removed = USERS.into_iter().map(&mut join).collect::<io::Result<Vec<_>>>()?;
-        let mut last = join("last")?;
+        let last = join("last")?;
         let removals = USERS.map(|user| format!("DELETE /api/v1/users/{user}?tenant={tenant}"));
         let removal =
             thread::spawn(move || removals.iter().try_for_each(|line| request(api, line, &Value::Null).map(drop)));
-        let mut missing = site.beside_clients(TIMEOUT, move || {
+        let jobs = site.beside_clients(TIMEOUT, move || {
             let jobs = send_jobs(&mut writer, || removal.is_finished());
             removal.join().map_err(|_| io::Error::other("a removal has panicked"))?.and(jobs)
         })??;
-        let reader = thread::spawn(move || {
-            while !missing.is_empty()
-                && let Ok(job) = last.message()
-            {
-                missing.remove(&job.payload);
-            }
-        });
-        // Clean sessions may miss messages after a fault.
-        if !site.was_disturbed_lately() {
-            site.require(Breach::Access, TIMEOUT, |_| {
-                Ok((!reader.is_finished()).then(|| "a job for a removed worker reaches no other one".to_owned()))
-            })?;
-        }
+        require_jobs(site, last, jobs, "removed")?;
         site.insist(&["tenant", "delete", &tenant, "--yes"])
     })
+}
+
+/// Denies the jobs to a persistent worker, and to a clean one at another node. The third worker must get them all. If
+/// the nodes accept JWTs, only a worker's own connection knows its rules.
+pub(super) fn deny_worker(site: &mut Site<'_>) -> io::Result<()> {
+    site.without_fault(|site| {
+        let (tenant, node) = (site.fresh_name(), site.draw_working()?);
+        let other = site.working().into_iter().find(|other| *other != node).unwrap_or(node);
+        let [here, there] = [node, other].map(|node| site.cluster.mqtt(node));
+        let deny = json!([{"permission": "deny", "action": "subscribe", "topic": "jobs"}]);
+        let users =
+            ["stored", "clean"].map(|name| json!({"name": name, "password": PASSWORD, "isRandom": true, "acl": deny}));
+        ask(site, format!("POST /api/v1/users/import?tenant={tenant}"), json!(users))?;
+        let mut allowed = connect(site, here, &tenant, Connect::persistent(Level::V5, "allowed"))?;
+        let mut stored = connect(site, here, &tenant, Connect::persistent(Level::V5, "stored"))?;
+        let mut clean = connect(site, there, &tenant, Connect::clean(Level::V5, "clean"))?;
+        for worker in [&mut allowed, &mut stored, &mut clean] {
+            subscribe(worker, "$share/group/#")?;
+        }
+        let mut writer = connect(site, here, &tenant, Connect::clean(Level::V5, "writer"))?;
+        let jobs = site.beside_clients(TIMEOUT, move || {
+            let has_begun = Cell::new(false);
+            send_jobs(&mut writer, || has_begun.replace(true))
+        })??;
+        require_jobs(site, allowed, jobs, "denied")?;
+        site.insist(&["tenant", "delete", &tenant, "--yes"])
+    })
+}
+
+/// Waits until a worker has got the `missing` jobs. `others` says what has happened to the other workers.
+fn require_jobs(site: &mut Site<'_>, mut worker: Client, mut missing: HashSet<String>, others: &str) -> io::Result<()> {
+    let reader = thread::spawn(move || {
+        while !missing.is_empty()
+            && let Ok(job) = worker.message()
+        {
+            missing.remove(&job.payload);
+        }
+    });
+    // Clean sessions may miss messages after a fault.
+    if !site.was_disturbed_lately() {
+        site.require(Breach::Access, TIMEOUT, |_| {
+            Ok((!reader.is_finished()).then(|| format!("a job for a {others} worker reaches no other one")))
+        })?;
+    }
+    Ok(())
 }
 
 /// Publishes jobs in bursts until `is_done`, but no more than one session can hold. Returns the accepted ones.
