@@ -113,6 +113,43 @@ fn a_recovery_that_loses_a_removal_raises_an_alarm_and_the_returning_node_names_
 }
 
 #[test]
+fn a_node_that_missed_two_recoveries_does_not_claim_that_its_writes_have_survived() -> io::Result<()> {
+    let (net, scratch) = (Net::loopback(3), TempDir::new()?);
+    let mut cluster = three(&net, scratch.path())?;
+    let until_voters = |cluster: &Cluster<'_>, count: usize, command: &[&str]| {
+        wait_until("each store has the expected voters", LIMIT, || {
+            cluster.run(0, command)?;
+            let stores = cluster.json(0, "/cluster")?["stores"].take();
+            let voters = |store: usize| stores[store]["ranges"][0]["voters"].as_array().map(Vec::len);
+            Ok((0..STORES.len()).all(|store| voters(store) == Some(count)))
+        })
+    };
+    cluster.kill(0)?;
+    let retained = r#"{"topic": "meter", "payload": "lost", "qos": 1, "retain": true}"#;
+    wait_until("the message is stored", LIMIT, || {
+        Ok(cluster.ask(1, "POST /api/v1/publish", retained).is_ok_and(|answer| answer.0 == 200))
+    })?;
+    cluster.kill(1)?;
+    cluster.kill(2)?;
+    cluster.launch(0)?;
+    wait_until("the survivor answers", LIMIT, || Ok(cluster.run(0, &["recover", "--dry-run"])?.0 == Some(2)))?;
+    until_voters(&cluster, 1, &["recover", "--yes"])?;
+    cluster.launch(2)?;
+    until_voters(&cluster, 2, &["status"])?;
+    cluster.kill(2)?;
+    until_voters(&cluster, 1, &["recover", "--yes"])?;
+
+    cluster.launch(1)?;
+    let mut listed = String::new();
+    wait_until("the returning node compares its archive", LIMIT, || {
+        listed = cluster.run(1, &["archive", "list"])?.1.lines().filter(|it| it.contains("retain range")).collect();
+        Ok(listed.contains("the current data"))
+    })?;
+    assert!(listed.contains("may lack any of its writes"), "{listed}");
+    Ok(())
+}
+
+#[test]
 fn a_range_that_needs_an_evicted_node_counts_as_available_as_long_as_that_node_runs() -> io::Result<()> {
     let (net, scratch) = (Net::loopback(3), TempDir::new()?);
     let mut cluster = three(&net, scratch.path())?;

@@ -168,7 +168,8 @@ pub struct Archive {
     /// the node got a new replica.
     pub successor: Option<RangeId>,
     /// Term and index of the last log entry that this replica has in common with the `successor`, if it is known. Later
-    /// entries of this replica are not in the data that the node uses now.
+    /// entries of this replica are not in the data that the node uses now. If several recoveries lie between the two,
+    /// the index is 0, and later entries may or may not be in that data.
     pub fork: Option<(u64, u64)>,
     /// Term and index of the replica's last log entry.
     pub last: (u64, u64),

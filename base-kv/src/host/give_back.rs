@@ -55,7 +55,7 @@ impl Inner {
             return Err(ExecuteError::Node { node, cause });
         }
         let origin = Origin::find(&*self.shared.log, Slot(recovered.id.counter))?;
-        let fork = origin.as_ref().and_then(|origin| origin.fork);
+        let fork = origin.as_ref().and_then(|origin| origin.fork_from(&earlier));
         let parent = origin.and_then(|origin| origin.parent).filter(|slot| self.can_return(&slots, *slot, earlier));
         tracing::warn!(
             store, %range, %earlier, replica = %recovered.id, fork = fork.map(|id| id.index),

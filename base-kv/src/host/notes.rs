@@ -9,12 +9,12 @@ use super::record::damaged;
 use crate::engine::Engine;
 use crate::raft::wire::{put_range, read_range};
 use crate::raft::{
-    ARCHIVED, COMPLETE_BEFORE, Change, ESTIMATE, GIVEN_UP, LogId, ORIGIN, PROMISE, Promise, REPORT, Slot,
+    ARCHIVED, COMPLETE_BEFORE, Change, ESTIMATE, GIVEN_UP, LeaderId, LogId, ORIGIN, PROMISE, Promise, REPORT, Slot,
 };
 use crate::raft::{put_log_id, put_replica, read_log_id, replica as read_replica, slot_key};
 use base_kv_api::balance::Role;
 use base_kv_api::recovery::{Answer, Member, RecoveryReport, Standing};
-use base_kv_api::{KvError, RangeId};
+use base_kv_api::{KvError, RangeId, ReplicaId};
 use base_types::wire::{Reader, WireError, put_prefixed, put_varint};
 use base_types::{NodeId, WallMs};
 use bytes::{BufMut, Bytes};
@@ -62,6 +62,17 @@ pub(super) struct Origin {
     /// The original replica, whose data the recovery has copied. Only the node that did the recovery has it; `None` on
     /// all other nodes.
     pub(super) parent: Option<Slot>,
+}
+
+impl Origin {
+    /// Returns the last log entry that the new group is known to have in common with the group `earlier`. If another
+    /// recovery lies between them, that is only the first entry.
+    pub(super) fn fork_from(&self, earlier: &RangeId) -> Option<LogId> {
+        if self.before.succeeds(earlier) {
+            return Some(LogId::new(LeaderId { term: 0, node_id: ReplicaId::default() }, 0));
+        }
+        self.fork
+    }
 }
 
 /// The time at which a replica's data was set aside on disk, and the reason.
@@ -273,7 +284,6 @@ pub(super) fn read_standing(r: &mut Reader) -> Result<Standing, WireError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::raft::LeaderId;
     use std::fmt::Debug;
 
     fn survives<N: Note + PartialEq + Debug>(note: &N) {

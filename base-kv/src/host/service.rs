@@ -342,7 +342,6 @@ impl Inner {
         contained: &BTreeSet<u64>,
         origin: Option<Origin>,
     ) -> Result<BytesMut, Refusal> {
-        let fork = origin.as_ref().and_then(|origin| origin.fork);
         let client = self.registered(store, address.range.id);
         let client = client
             .ok_or_else(|| failed(format!("this node has no coprocessor for range {} of {store}", address.range.id)))?;
@@ -378,6 +377,8 @@ impl Inner {
             if !same && (contained.contains(&replica.range.lineage) || left) {
                 // This node was away when the data of its cluster was merged into the leader's cluster, or when a
                 // recovery continued the range in a later epoch.
+                let shared = origin.as_ref().filter(|it| it.fork.and_then(|fork| replica.common(fork)).is_some());
+                let fork = shared.and_then(|origin| origin.fork_from(&replica.range));
                 self.archive(&mut slots, replica.id.counter, Some(address.range), fork).await.map_err(failed)?;
             } else if blank || same && removed(&replica, at, &members) {
                 // A replica can be replaced if it never received a membership from the leader that asked for it, or if
