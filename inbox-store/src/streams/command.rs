@@ -62,7 +62,8 @@ pub(crate) enum StreamCommand {
     },
     /// Adds a piece of a backup to a stream that is being restored.
     Import(Box<Piece>),
-    /// Like [`Self::Advance`], for a worker that has not processed all messages.
+    /// Like [`Self::Advance`], for a worker that has not processed all messages. A position never passes a message that
+    /// is newer than the time of its cursor.
     Report {
         id: StreamId,
         group: Group,

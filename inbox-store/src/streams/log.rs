@@ -5,7 +5,7 @@ use crate::schema::stream::{Mark, Partition, decode_record, encode_record, recor
 use crate::schema::{KeyKind, below};
 use base_kv_api::{KvError, KvRead, KvSpace};
 use base_types::WallMs;
-use stream_api::{Start, encode};
+use stream_api::{Cursor, Start, encode};
 
 /// A partition with the number under which its keys are stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -67,6 +67,16 @@ impl Log {
             Start::Now => Ok(self.bounds.next),
             Start::At(time) => self.find(keys, |mark| mark.time >= time),
         }
+    }
+
+    /// Returns the offset of a cursor, or that of an earlier message which its reader can't have seen, because it is
+    /// newer than the last one that was examined. After a recovery, such messages have the offsets of lost ones.
+    pub(super) fn seen_upto(&self, cursor: Cursor, keys: &dyn KvRead) -> Result<u64, KvError> {
+        let (offset, is_newer) = (cursor.offset.unwrap_or(0), |mark: Mark| mark.time > cursor.time);
+        if offset > self.bounds.first && is_newer(self.bounds.end) && is_newer(self.mark(offset - 1, keys)?) {
+            return self.find(keys, is_newer);
+        }
+        Ok(offset)
     }
 
     /// Removes the messages below an offset.

@@ -178,13 +178,12 @@ impl StreamsState {
             C::Join { id, group, worker, client, start } => {
                 self.change(id, Stage::Open, |state| state.join(group, (worker, client), start, space))
             }
-            C::Advance { id, group, worker, progress, leaves } => self.apply(
-                cx,
-                C::Report { id, group, worker, progress, leaves, report: Report::default() },
-                ledger,
-                space,
-            ),
+            C::Advance { id, group, worker, progress, leaves } => self.change(id, Stage::Open, |state| {
+                state.advance((&group, worker), (&progress, &Report::default()), leaves, ledger, space);
+                Ok(Ok(()))
+            }),
             C::Report { id, group, worker, progress, leaves, report } => self.change(id, Stage::Open, |state| {
+                let progress = state.seen(progress, space)?;
                 state.advance((&group, worker), (&progress, &report), leaves, ledger, space);
                 Ok(Ok(()))
             }),
@@ -363,6 +362,16 @@ impl StreamState {
         group.workers.extend([worker]);
         group.save_workers(space);
         Ok(Ok(()))
+    }
+
+    /// Limits positions to the messages that their worker has seen. A command sent before a recovery can follow it.
+    fn seen(&self, mut progress: Vec<Progress>, keys: &dyn KvRead) -> Result<Vec<Progress>, KvError> {
+        for Progress { cursor, .. } in &mut progress {
+            if let Some(log) = self.logs.get(&cursor.partition) {
+                cursor.offset = Some(log.seen_upto(*cursor, keys)?);
+            }
+        }
+        Ok(progress)
     }
 
     fn advance(

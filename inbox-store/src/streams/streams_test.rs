@@ -135,6 +135,25 @@ async fn a_reader_gets_the_messages_that_have_the_offsets_of_those_lost_in_a_rec
 }
 
 #[tokio::test]
+async fn a_late_position_from_before_a_recovery_passes_no_new_message() {
+    // During an upgrade, all replicas must apply a position as release 0.3.0 does.
+    for (format, offset, waiting) in [(5, 2, 2), (5, 9, 2), (4, 2, 1)] {
+        let (node, _) = Node::restricted(format);
+        let streams = node.store.streams();
+        streams.define(&stream()).await.unwrap();
+        join(streams, 1).await;
+        write(&node.store, 3, b"kept").await;
+        // The worker has also read messages that the recovery has lost.
+        let late = Cursor { offset: Some(offset), ..take(streams, 1, 3).await.1 };
+        node.pass(Duration::from_secs(1));
+        write(&node.store, 3, b"new").await;
+        write(&node.store, 3, b"newer").await;
+        advance(streams, 1, late, false).await;
+        assert_eq!(view(&node).await.groups[&group()].waiting, waiting);
+    }
+}
+
+#[tokio::test]
 async fn a_partition_changes_its_holder_only_when_it_is_released_and_a_stale_position_moves_nothing() {
     let node = node().await;
     let streams = node.store.streams();
