@@ -74,7 +74,13 @@ impl Room {
 impl SessionRange {
     pub(crate) async fn answer_stream_query(&self, query: StreamQuery) -> Result<Bytes, InboxError> {
         Ok(Bytes::from(match query {
-            StreamQuery::Read(read) => encode(&self.read_stream_here(read).await?.0, Vec::new()),
+            StreamQuery::Read(mut read) => {
+                // Only a search wants messages without waiting. In release 0.3.0, its pages name no recovery.
+                if read.worker.is_none() && read.max_messages > 0 && !read.waits {
+                    read.cursors.iter_mut().for_each(|cursor| cursor.recovered_at = u64::MAX);
+                }
+                encode(&self.read_stream_here(read).await?.0, Vec::new())
+            }
             StreamQuery::ReadDated(read) => encode(&self.read_stream_here(read).await?, Vec::new()),
             StreamQuery::ReadUnfiltered(read) => {
                 encode(&self.read_stream_here(Read { ignores_filter: true, ..read }).await?, Vec::new())

@@ -1,6 +1,6 @@
 //! Tests of streams on a single node, over a Raft group that is simulated in memory.
 
-use super::{Catalog, StreamError, Streams};
+use super::{Catalog, StreamError, StreamQuery, Streams};
 use crate::store::store_test::Node;
 use crate::testing::{RUN, START, client, insert, message, to};
 use crate::{Exported, InboxStore, RangeChoice};
@@ -131,6 +131,12 @@ async fn a_reader_gets_the_messages_that_have_the_offsets_of_those_lost_in_a_rec
         let part = read(streams, None, Start::First, Cursor { offset: Some(offset), ..Cursor::new(3) }).await;
         assert_eq!(offsets(&part), unread);
         assert!(read(streams, None, Start::First, part.cursor).await.records.is_empty());
+    }
+    // A node with release 0.3.0 asks for the next page of a search, or for a subscriber.
+    for (waits, unread) in [(false, vec![2]), (true, vec![1, 2])] {
+        let asked = Read { waits, ..request(Cursor { offset: Some(2), ..Cursor::new(3) }) };
+        let answer = streams.ranges()[0].answer_stream_query(StreamQuery::Read(asked)).await.unwrap();
+        assert_eq!(offsets(&first_part(stream_api::decode(&answer).unwrap())), unread);
     }
 }
 
