@@ -178,12 +178,17 @@ impl Shard {
 mod tests {
     use super::*;
     use crate::shard::detach_test::with_will;
-    use crate::testing::{Cluster, Device, clean, publish, until};
+    use crate::testing::{Cluster, Device, clean, persistent, publish, until};
     use async_trait::async_trait;
     use base_types::{QoS, TenantId};
-    use mqtt_auth::{Ask, ProviderError, UserName, Verdict};
-    use mqtt_codec::{Packet, ReasonCode, Version};
+    use mqtt_auth::{
+        Access, AccessConfig, Answer, Answers, Ask, ConnectInfo, Grant, Provider, ProviderError, Rights, UserName,
+        Verdict,
+    };
+    use mqtt_codec::{Connect, Packet, ReasonCode, Version};
     use mqtt_session::Retry;
+    use retain_store::RetainConfig;
+    use std::time::Duration;
     use tokio::sync::Semaphore;
 
     /// Service that allows everything, but answers only once it has a permit.
@@ -229,6 +234,36 @@ mod tests {
         let mut device = Device::begin(cluster.members[0].at, with_will(clean(Version::V5, "device"))).await;
         let Some(Packet::ConnAck(ack)) = device.answer().await else { panic!("no CONNACK") };
         assert_eq!(ack.reason_code, ReasonCode::ServerUnavailable);
+    }
+
+    /// Provider that accepts every username, and lets a service decide what the user may do.
+    struct AnyUser(Arc<Answers>);
+
+    #[async_trait]
+    impl Provider for AnyUser {
+        async fn login(&self, info: &ConnectInfo) -> Answer {
+            let user = UserName::new(info.username.as_deref().unwrap()).unwrap();
+            Answer::Accept(Grant { rights: Rights::Ask(Arc::clone(&self.0)), ..Grant::to(user) })
+        }
+    }
+
+    #[tokio::test]
+    async fn a_login_whose_will_is_allowed_late_does_not_end_the_connection_of_another_user() {
+        let (permits, was_asked) = (Arc::new(Semaphore::new(0)), Arc::new(Semaphore::new(0)));
+        let service = Slow { permits: Arc::clone(&permits), was_asked: Arc::clone(&was_asked) };
+        let provider = Arc::new(AnyUser(Arc::new(Answers::new(service))));
+        let access = Access::open(AccessConfig::default()).unwrap().with_providers([provider as _]);
+        let cluster = Cluster::start_with(2, RetainConfig::default(), access).await;
+        let of = |user: &'static str, connect: Connect| Connect { username: Some(user.into()), ..connect };
+        let mut stranger =
+            Device::begin(cluster.members[0].at, of("bob", with_will(clean(Version::V5, "device")))).await;
+        drop(was_asked.acquire().await);
+        cluster.skip(Duration::from_secs(1));
+        let mut device = cluster.connect(1, of("ann", persistent(Version::V5, "device"))).await;
+        permits.add_permits(1);
+        let first = stranger.answer().await;
+        device.send(Packet::PingReq).await;
+        assert_eq!(device.answer().await, Some(Packet::PingResp), "the stranger got {first:?}");
     }
 
     #[tokio::test]
