@@ -23,7 +23,7 @@ use management::{Ask, ask};
 use std::collections::BTreeSet;
 use std::collections::btree_map::{BTreeMap, Entry};
 use std::time::Duration;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 /// Maximum number of sessions that the report of a recovery names.
 const SESSIONS_MAX: usize = 1000;
@@ -165,7 +165,7 @@ impl Nodes {
                 format!("the most advanced replica of range {name} is on node {best}: run `hermod recover` there");
             return Err(AskError::conflict(why));
         }
-        if purpose == Purpose::Recovery && self.lacks_sessions(store, range) && !force {
+        if purpose == Purpose::Recovery && !force && self.may_lack_sessions(store, range).await {
             let why = format!(
                 "the surviving replica of range {name} never got its sessions from range 0; start another node of the \
                  range, or give up these sessions with force=true"
@@ -204,6 +204,15 @@ impl Nodes {
     /// would continue empty from it.
     fn lacks_sessions(&self, store: &str, range: RangeId) -> bool {
         store == SESSIONS && self.node.inbox.is_spread() && self.node.inbox.replica_lacks_copies(range.id)
+    }
+
+    /// Like [`Self::lacks_sessions`], but also if this node has not yet learned that the move has ended.
+    async fn may_lack_sessions(&self, store: &str, range: RangeId) -> bool {
+        let inbox = &self.node.inbox;
+        store == SESSIONS
+            && inbox.replica_lacks_copies(range.id)
+            && (inbox.is_spread()
+                || !matches!(timeout(AGREEMENT_DEADLINE, inbox.has_given_sessions()).await, Ok(Ok(false))))
     }
 
     /// Continues a range without its data, because no running node has a replica of it. Refuses unless `force` is true.

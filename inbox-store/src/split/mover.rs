@@ -179,6 +179,15 @@ impl InboxStore {
         Ok(range.committed_spreading().await?.is_some_and(|it| it.history.has_lost_copies))
     }
 
+    /// Returns whether the single range has given its sessions away. Unlike [`Self::has_moved`], it asks that range.
+    ///
+    /// # Errors
+    /// When the range does not answer.
+    pub async fn has_given_sessions(&self) -> Result<bool, InboxError> {
+        let Some(single) = self.whole.only() else { return Ok(false) };
+        Ok(single.committed_spreading().await?.is_some_and(|it| matches!(it.stage, Stage::Given | Stage::Emptied)))
+    }
+
     /// Returns whether this node's replica of the new range `id` has not got all its sessions from the single range.
     pub fn replica_lacks_copies(&self, id: u64) -> bool {
         match self.part_in_move(id) {
