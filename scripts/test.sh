@@ -20,9 +20,10 @@ if [ $# = 0 ]; then
   [ "${PIPESTATUS[0]}" = 0 ] || status=1
 fi
 
-sort "$HERMOD_SKIPPED"
+# The reason for a skip can have further lines.
+grep ^SKIPPED "$HERMOD_SKIPPED" | sort
 # To nextest, a test that has skipped its checks has passed. The tests that nextest skips are ignored or not selected.
-awk -v reported="$(wc -l < "$HERMOD_SKIPPED")" '
+awk -v reported="$(grep -c ^SKIPPED "$HERMOD_SKIPPED")" '
   /^ *Summary |^test result:/ { for (i = 2; i <= NF; i++) { word = $i; sub(/[,;]/, "", word); n[word] += $(i - 1) } }
   END { printf "%d passed, %d failed, %d skipped\n", n["passed"] - reported, n["failed"] + n["timed"] + n["exec"],
         n["skipped"] + n["ignored"] + reported }' "$log"
