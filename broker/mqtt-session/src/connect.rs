@@ -4,7 +4,7 @@ use crate::inbound::{Delayed, IdSet};
 use crate::keep_alive::KeepAlive;
 use crate::outbound::{AliasesOut, InboxReader, Unfreed, Window};
 use crate::reason::{self, Fault, Restriction};
-use crate::session::{Auth, Expiry, InboxLink, Phase, Session};
+use crate::session::{Auth, Expiry, InboxLink, Phase, Reauthentication, Session};
 use crate::{Action, AttachRequest, AuthOutcome, AuthRequest, CloseReason, Settings, will};
 use base_types::{ClientId, QoS, WallMs};
 use bytes::Bytes;
@@ -136,7 +136,7 @@ impl Session {
         self.client_id = Some(client_id(&connect, seed)?);
         if let Some(method) = &properties.authentication_method {
             let method = ByteString::from(method.to_string());
-            self.auth = Some(Box::new(Auth { method, again: false }));
+            self.auth = Some(Box::new(Auth { method, again: Reauthentication::Idle }));
         } else if properties.authentication_data.is_some() {
             return Err(Fault::protocol("CONNECT has Authentication Data but no Authentication Method"));
         }
@@ -182,14 +182,14 @@ impl Session {
         let method = self.check_auth(&auth)?;
         let Some(state) = &mut self.auth else { return Ok(()) };
         let in_turn = match auth.reason_code {
-            ReasonCode::ReAuthenticate => !state.again,
-            ReasonCode::ContinueAuthentication => state.again,
+            ReasonCode::ReAuthenticate => state.again == Reauthentication::Idle,
+            ReasonCode::ContinueAuthentication => state.again == Reauthentication::AwaitingAuth,
             _ => false,
         };
         if !in_turn {
             return Err(Fault::protocol("the client sent AUTH when it was not its turn, or with a wrong reason code"));
         }
-        state.again = true;
+        state.again = Reauthentication::Deciding;
         let data = auth.authentication_data;
         out.push(Action::Authenticate(Box::new(AuthRequest::Continue { method, data, reauthenticate: true })));
         Ok(())
@@ -253,14 +253,17 @@ impl Session {
     }
 
     fn authenticated_again(&mut self, outcome: AuthOutcome, out: &mut Vec<Action>) -> Result<(), Fault> {
-        let Some(state) = self.auth.as_mut().filter(|state| state.again) else { return Ok(()) };
+        let Some(state) = self.auth.as_mut().filter(|state| state.again == Reauthentication::Deciding) else {
+            return Ok(());
+        };
         match outcome {
             AuthOutcome::Accept { data, .. } => {
-                state.again = false;
+                state.again = Reauthentication::Idle;
                 self.send_auth(ReasonCode::Success, data, out);
                 Ok(())
             }
             AuthOutcome::Continue { data } => {
+                state.again = Reauthentication::AwaitingAuth;
                 self.send_auth(ReasonCode::ContinueAuthentication, data, out);
                 Ok(())
             }

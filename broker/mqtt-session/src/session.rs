@@ -134,8 +134,17 @@ impl InboxLink {
 #[derive(Debug)]
 pub(crate) struct Auth {
     pub(crate) method: ByteString,
-    /// `true` while a re-authentication is in progress.
-    pub(crate) again: bool,
+    pub(crate) again: Reauthentication,
+}
+
+/// Progress of a re-authentication (5.0 §4.12.1).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Reauthentication {
+    Idle,
+    /// The broker has not answered the client's last AUTH yet.
+    Deciding,
+    /// The broker has asked the client for more data.
+    AwaitingAuth,
 }
 
 /// Number of unacknowledged PUBLISHes at which the broker stops reading from their client. The broker continues when

@@ -573,6 +573,20 @@ fn auth_out_of_turn_or_by_another_method_is_a_protocol_error() {
     }
 }
 
+/// Otherwise two logins would run at once, and the client could not tell which one was acknowledged.
+#[test]
+fn a_re_authentication_continues_only_after_the_broker_has_asked_for_more() {
+    let mut rig = Rig::transient_with(Version::V5, Settings::default(), |connect| {
+        connect.properties.authentication_method = Some("A".into());
+    });
+    rig.packet(auth(ReasonCode::ReAuthenticate, "A", "first"));
+    rig.event(Event::Authenticated(AuthOutcome::Continue { data: None }));
+    let out = rig.packet(auth(ReasonCode::ContinueAuthentication, "A", "second"));
+    assert!(matches!(out[..], [Action::Authenticate(_)]), "{out:?}");
+    let out = rig.packet(auth(ReasonCode::ContinueAuthentication, "A", "third"));
+    assert_eq!(closed(&out).0, Some(ReasonCode::ProtocolError));
+}
+
 #[test]
 fn response_information_is_only_for_those_who_asked() {
     let mut rig = Rig::new(Settings::default());
