@@ -77,6 +77,7 @@ const RETAINED_PAGE: u8 = 30;
 const RESUME_EXPIRY: u8 = 31;
 /// [`NUMBER`] that begins with the time of the range's last recovery.
 const NUMBER_RECOVERED: u8 = 32;
+const WILL_RULES: u8 = 33;
 
 /// First format version of the Raft log with [`DEFER_WILLS`] and [`RESUME_EXPIRY`].
 pub(crate) const RESTORE_END_FORMAT: u32 = 5;
@@ -96,6 +97,8 @@ pub(crate) const STAMPED_FORMAT: u32 = 5;
 pub(crate) const FREEING_FORMAT: u32 = 5;
 /// First format version of the Raft log with [`extended`] commands and [`RETAINED_PAGE`].
 pub(crate) const EXTENDED_FORMAT: u32 = 5;
+/// First format version of the Raft log with [`WILL_RULES`].
+pub(crate) const WILL_RULES_FORMAT: u32 = 5;
 
 /// Decoded command that changes persistent sessions.
 #[derive(Clone, Debug)]
@@ -117,6 +120,11 @@ pub(crate) enum Command {
         version: SessionVersion,
         expiry_secs: Option<u32>,
         will: WillFate,
+    },
+    /// Replaces the record of which ACL rules apply to the will of an open connection.
+    WillRules {
+        version: SessionVersion,
+        rules: WallMs,
     },
     Subscribe {
         version: SessionVersion,
@@ -343,6 +351,14 @@ pub(crate) fn detach(detach: &Detach, has_secs: bool) -> Bytes {
     out.into()
 }
 
+/// Encodes [`Command::WillRules`]. Needs [`WILL_RULES_FORMAT`].
+pub(crate) fn will_rules(version: SessionVersion, rules: WallMs) -> Bytes {
+    let mut out = begin(WILL_RULES, 32);
+    put_version(&mut out, version);
+    put_varint(&mut out, rules.0);
+    out.into()
+}
+
 pub(crate) fn retained_queued(version: SessionVersion, filter: &SubscriptionFilter, due: &Due) -> Bytes {
     let mut out = begin(RETAINED_QUEUED, 64);
     put_version(&mut out, version);
@@ -557,6 +573,7 @@ impl Command {
                     n => Some((n - 1).min(u64::from(u32::MAX)) as u32),
                 },
             },
+            WILL_RULES => Self::WillRules { version: read_version(&mut r)?, rules: WallMs(r.varint()?) },
             RETAINED_QUEUED => Self::RetainedQueued {
                 version: read_version(&mut r)?,
                 filter: SubscriptionFilter::decode(&mut r)?,
@@ -640,7 +657,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_bytes_are_read_or_refused(kind in 0u8..=RETAINED_PAGE, bytes in prop::collection::vec(any::<u8>(), 0..64)) {
+        fn any_bytes_are_read_or_refused(kind in 0u8..=WILL_RULES, bytes in prop::collection::vec(any::<u8>(), 0..64)) {
             let mut command = vec![FORMAT, kind];
             command.extend(bytes);
             let _ = Command::decode(command.into());

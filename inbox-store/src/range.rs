@@ -220,6 +220,14 @@ impl SessionRange {
         reply::read_done(self.change(command::detach(&detach, self.range.may_write(command::DEFERRING_FORMAT))).await?)
     }
 
+    pub(crate) async fn set_will_rules(&self, version: SessionVersion, rules: WallMs) -> Result<bool, InboxError> {
+        if !self.range.may_write(command::WILL_RULES_FORMAT) {
+            return Ok(false);
+        }
+        // An attempt with an unknown outcome is not repeated, because it could be applied after a later change.
+        reply::read_done(self.change(command::will_rules(version, rules)).await?).map(|()| true)
+    }
+
     pub(crate) async fn discard_will(&self, tenant: &TenantId, version: SessionVersion) -> Result<(), InboxError> {
         reply::read_outcomes(self.change(command::discard_will(tenant, version)).await?, 0).map(drop)
     }

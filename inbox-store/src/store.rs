@@ -228,6 +228,21 @@ impl InboxStore {
         self.range_of(&detach.inbox).detach(detach).await
     }
 
+    /// Replaces the record of which ACL rules apply to the will of an open connection, see
+    /// [`PendingWill::message`](inbox_api::PendingWill::message). Returns false and does nothing while a node runs
+    /// release 0.3.0.
+    ///
+    /// # Errors
+    /// When the connection no longer owns the session, or the Raft group refuses the change or does not answer.
+    pub async fn set_will_rules(
+        &self,
+        inbox: &ClientKey,
+        version: SessionVersion,
+        rules: WallMs,
+    ) -> Result<bool, InboxError> {
+        self.dispatch((), |()| self.range_of(inbox).set_will_rules(version, rules)).await
+    }
+
     /// Discards the will that [`Self::detach`] has deferred, if it is still pending. The call may be repeated.
     ///
     /// # Errors

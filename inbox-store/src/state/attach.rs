@@ -317,6 +317,24 @@ impl State {
         Ok(reply::done())
     }
 
+    /// Records which ACL rules apply to the will of a connection, unless the connection has lost its session.
+    pub(super) fn set_will_rules(
+        &mut self,
+        version: SessionVersion,
+        rules: WallMs,
+        space: &mut dyn KvSpace,
+    ) -> Result<Bytes, KvError> {
+        if self.owned(version).is_none() {
+            return Ok(reply::fenced());
+        }
+        if let Some(value) = space.get(&will::key(version))? {
+            let mut record = will::decode(value).map_err(corrupt("read a will"))?;
+            Arc::make_mut(&mut record.will.message).expires_at = Some(rules);
+            space.put(&will::key(version), &will::encode(&record.id, &record.will.owner, record.due, &record.will));
+        }
+        Ok(reply::done())
+    }
+
     /// Undoes a command that connected a client to its session, because the caller never learned the outcome. The
     /// connection of the client was not accepted, so its will must not be published. If the command created the
     /// session, the session is removed, because the client does not know of it. Only commands of older versions keep

@@ -214,6 +214,7 @@ impl State {
                 self.attach(cx, &attach, token, (form, range, hands_on, recovered_at), space)
             }
             Command::Detach { version, expiry_secs, will } => self.detach(cx, version, expiry_secs, will, space),
+            Command::WillRules { version, rules } => self.set_will_rules(version, rules, space),
             Command::Subscribe { version, subscriptions, marks_due, reports_next } => {
                 self.subscribe(version, &subscriptions, marks_due, reports_next, space)
             }
