@@ -116,6 +116,20 @@ impl<S: Read + Write> Client<S> {
         })
     }
 
+    /// Re-authenticates with a new JWT, and returns the reason code of the broker's AUTH or DISCONNECT.
+    ///
+    /// # Errors
+    /// Neither arrives in time.
+    pub fn reauthenticate(&mut self, jwt: &str) -> io::Result<u8> {
+        let mut out = Vec::new();
+        wire::reauthenticate(&mut out, jwt);
+        self.send(&out)?;
+        self.wait("an AUTH", |incoming| match incoming {
+            Incoming::Auth(code) | Incoming::Disconnect(code) => Some(*code),
+            _ => None,
+        })
+    }
+
     /// Unsubscribes from a filter.
     ///
     /// # Errors

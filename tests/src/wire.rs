@@ -33,6 +33,8 @@ pub struct Connect<'a> {
     pub retains_will: bool,
     /// User name and password.
     pub login: Option<(&'a str, &'a str)>,
+    /// Token for the authentication method `JWT`; only for MQTT 5.0.
+    pub jwt: Option<&'a str>,
 }
 
 /// Will message in a CONNECT, at QoS 1.
@@ -59,6 +61,7 @@ impl<'a> Connect<'a> {
             will: None,
             retains_will: false,
             login: None,
+            jwt: None,
         }
     }
 
@@ -106,6 +109,8 @@ pub enum Incoming<'a> {
     PingResp,
     /// DISCONNECT with reason code; only in MQTT 5.0.
     Disconnect(u8),
+    /// AUTH with reason code; only in MQTT 5.0.
+    Auth(u8),
 }
 
 /// Content of a PUBLISH.
@@ -136,7 +141,12 @@ pub fn connect(out: &mut Vec<u8>, connect: &Connect<'_>) {
     body.push(0);
     body.extend_from_slice(&connect.keep_alive.to_be_bytes());
     if v5 {
-        property(&mut body, 0x11, connect.session_expiry);
+        let mut properties = connect.jwt.map(jwt_properties).unwrap_or_default();
+        if connect.session_expiry > 0 {
+            properties.push(0x11);
+            properties.extend_from_slice(&connect.session_expiry.to_be_bytes());
+        }
+        prefixed(&mut body, &properties);
     }
     string(&mut body, connect.client_id.as_bytes());
     if let Some(will) = connect.will {
@@ -154,6 +164,13 @@ pub fn connect(out: &mut Vec<u8>, connect: &Connect<'_>) {
     }
     body[flags_at] = flags;
     packet(out, 0x10, &body);
+}
+
+/// Appends an AUTH that re-authenticates the client with a JWT.
+pub fn reauthenticate(out: &mut Vec<u8>, jwt: &str) {
+    let mut body = vec![0x19];
+    prefixed(&mut body, &jwt_properties(jwt));
+    packet(out, 0xf0, &body);
 }
 
 /// Appends a SUBSCRIBE.
@@ -268,6 +285,7 @@ pub fn parse(level: Level, first: u8, body: &[u8]) -> io::Result<Incoming<'_>> {
         }
         13 => Incoming::PingResp,
         14 => Incoming::Disconnect(rest.first().copied().unwrap_or(0)),
+        15 => Incoming::Auth(rest.first().copied().unwrap_or(0)),
         _ => return Err(bad("packet type")),
     })
 }
@@ -303,13 +321,31 @@ fn property(out: &mut Vec<u8>, id: u8, value: u32) {
     out.extend_from_slice(&value.to_be_bytes());
 }
 
-fn packet(out: &mut Vec<u8>, first: u8, body: &[u8]) {
-    header(out, first, body.len());
-    out.extend_from_slice(body);
+/// Returns the Authentication Method and the Authentication Data for a JWT.
+fn jwt_properties(jwt: &str) -> Vec<u8> {
+    let mut properties = vec![0x15];
+    string(&mut properties, b"JWT");
+    properties.push(0x16);
+    string(&mut properties, jwt.as_bytes());
+    properties
 }
 
-fn header(out: &mut Vec<u8>, first: u8, mut length: usize) {
+fn packet(out: &mut Vec<u8>, first: u8, body: &[u8]) {
     out.push(first);
+    prefixed(out, body);
+}
+
+fn prefixed(out: &mut Vec<u8>, content: &[u8]) {
+    put_variable(out, content.len());
+    out.extend_from_slice(content);
+}
+
+fn header(out: &mut Vec<u8>, first: u8, length: usize) {
+    out.push(first);
+    put_variable(out, length);
+}
+
+fn put_variable(out: &mut Vec<u8>, mut length: usize) {
     loop {
         let low = (length & 0x7f) as u8;
         length >>= 7;

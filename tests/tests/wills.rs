@@ -1,9 +1,14 @@
 //! Tests of when the will of a client is published, and when it is not.
 
+use base64ct::{Base64UrlUnpadded, Encoding};
 use hermod_tests::wire::{Connect, Level, Will};
-use hermod_tests::{Client, Node};
+use hermod_tests::{Client, Node, NodeSetup, wait_until};
+use ring::hmac;
+use serde_json::json;
+use std::fs;
 use std::io;
 use std::time::{Duration, Instant};
+use tempfile::TempDir;
 
 fn watcher(node: &Node) -> io::Result<Client> {
     let mut watcher = Client::connect(node.mqtt(), &Connect::clean(Level::V5, "watcher"))?;
@@ -169,5 +174,72 @@ fn the_largest_will_that_is_allowed_fits_into_a_connect() -> io::Result<()> {
         drop(Client::connect(node.mqtt(), &Connect { will, ..Connect::clean(level, &name) })?);
         assert!(watcher.message()?.payload == payload);
     }
+    Ok(())
+}
+
+const JWT_SECRET: &str = "the secret for the JWTs of the will tests";
+
+/// Returns a JWT that allows only the topics of this filter, or one without rules.
+fn jwt(filter: Option<&str>) -> String {
+    let mut claims = json!({"aud": "mqtt", "sub": "ann", "exp": 4_000_000_000_u64});
+    if let Some(filter) = filter {
+        claims["acl"] = json!({"all": [filter]});
+    }
+    let parts = [json!({"alg": "HS256"}), claims];
+    let signed = parts.map(|part| Base64UrlUnpadded::encode_string(part.to_string().as_bytes())).join(".");
+    let signature = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, JWT_SECRET.as_bytes()), signed.as_bytes());
+    format!("{signed}.{}", Base64UrlUnpadded::encode_string(signature.as_ref()))
+}
+
+#[test]
+fn after_a_crash_the_last_jwt_of_a_client_decides_about_its_will() -> io::Result<()> {
+    let folder = TempDir::new()?;
+    let [secret, acl] = ["secret", "acl.yml"].map(|name| folder.path().join(name));
+    fs::write(&secret, JWT_SECRET)?;
+    fs::write(&acl, "rules: [{allow: all, topics: 'will/#'}]")?;
+    let auth = json!({"providers": [{"jwt": {"secret": secret, "audience": "mqtt"}}], "aclFile": acl});
+    let mut node = Node::start(NodeSetup { top: format!("auth: {auth}\n"), ..NodeSetup::default() })?;
+    let [allows, denies, by_acl] = [Some("will/#"), Some("other"), None].map(jwt);
+    let watcher = Connect { jwt: Some(&allows), ..Connect::persistent(Level::V5, "watcher") };
+    let mut client = Client::connect(node.mqtt(), &watcher)?;
+    assert_eq!(client.subscribe("will/#", 1)?, 1);
+    client.disconnect()?;
+
+    // Each case has the first token, the later ones, and whether the will is published.
+    let cases = [
+        ("unchanged", &allows, vec![&allows], true),
+        ("denied", &allows, vec![&denies], false),
+        ("allowed-again", &allows, vec![&denies, &allows], true),
+        ("denied-despite-acl", &by_acl, vec![&denies], false),
+        ("left-to-acl", &allows, vec![&by_acl], false),
+        ("taken-from-acl", &by_acl, vec![&allows], true),
+    ];
+    let (mut devices, mut expected) = (Vec::new(), Vec::new());
+    for (case, first, later, is_published) in cases {
+        for (kind, session_expiry, delay) in [("transient", 0, 0), ("persistent", 3600, 0), ("delayed", 3600, 2)] {
+            let (name, topic) = (format!("{case}-{kind}"), format!("will/{case}"));
+            let will = Some(Will { topic: &topic, payload: &name, delay });
+            let connect = Connect { will, session_expiry, jwt: Some(first), ..Connect::clean(Level::V5, &name) };
+            let mut device = Client::connect(node.mqtt(), &connect)?;
+            for token in &later {
+                assert_eq!(device.reauthenticate(token)?, 0, "{name}");
+            }
+            devices.push(device);
+            expected.extend(is_published.then_some(name));
+        }
+    }
+    node.daemon().kill()?;
+    fs::write(&acl, "rules: [{allow: all, topics: 'will/denied-despite-acl'}]")?;
+    node.restart()?;
+
+    let (mut watcher, mut published) = (Client::connect(node.mqtt(), &watcher)?, Vec::new());
+    wait_until("all wills are published or dropped", Duration::from_secs(300), || {
+        published.extend(watcher.drain()?.into_iter().map(|will| will.payload));
+        let dropped = node.metric("hermod_messages_dropped_total{cause=\"will_not_authorized\"}")?;
+        Ok(published.len() + dropped as usize >= devices.len())
+    })?;
+    published.sort();
+    expected.sort();
+    assert_eq!(published, expected);
     Ok(())
 }

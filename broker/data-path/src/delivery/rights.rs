@@ -33,12 +33,20 @@ fn encode(rules: WillRules, name_tag: u64) -> WallMs {
         WillRules::Shared => 3 * KIND + name_tag,
         WillRules::ClusterUser(incarnation) if incarnation < KIND => 5 * KIND + incarnation,
         WillRules::Listed | WillRules::ClusterUser(_) => 4 * KIND + name_tag,
+        WillRules::Denied => 6 * KIND + name_tag,
     })
 }
 
 fn decode(stored: WallMs) -> Option<(WillRules, u64)> {
     let tag = stored.0 % KIND;
-    let all = [WillRules::Own, WillRules::Service, WillRules::Shared, WillRules::Listed, WillRules::ClusterUser(tag)];
+    let all = [
+        WillRules::Own,
+        WillRules::Service,
+        WillRules::Shared,
+        WillRules::Listed,
+        WillRules::ClusterUser(tag),
+        WillRules::Denied,
+    ];
     all.into_iter().find(|rules| encode(*rules, tag) == stored).map(|rules| (rules, tag))
 }
 
@@ -85,6 +93,15 @@ impl Node {
         if let Some(tls) = &peer.tls {
             will.certificates = tls.chain().map(Bytes::copy_from_slice).collect();
         }
+    }
+
+    /// Returns the stored form of the rules for the will of a client that has re-authenticated. `is_allowed` tells
+    /// whether its new permissions allow the will.
+    pub(crate) fn renewed_will_rules(&self, client: &Principal, will: &Message, is_allowed: bool) -> Option<WallMs> {
+        let rules = self.access.will_rules(client, will)?;
+        // Rules that deny the will on every node are kept, because an operator may change them.
+        let is_accurate = is_allowed || !self.access.allows_will(client, rules, will);
+        Some(encode(if is_accurate { rules } else { WillRules::Denied }, name_tag(client)))
     }
 
     /// Returns whether a client may publish its will now. Its permissions may have changed since its CONNECT.

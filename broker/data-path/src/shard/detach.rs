@@ -5,7 +5,8 @@ use super::connection::Conn;
 use crate::delivery::detach;
 use crate::delivery::live::SessionRef;
 use crate::records::counters;
-use base_types::{Message, QoS, SubscriptionFilter, TopicName};
+use base_types::{Message, QoS, SubscriptionFilter, TopicName, WallMs};
+use bytes::Bytes;
 use bytestring::ByteString;
 use inbox_api::{Detach, SessionRules, WillFate};
 use mqtt_auth::{Permissions, Principal};
@@ -23,11 +24,26 @@ pub(super) struct WillTarget {
     topic: TopicName,
     qos: QoS,
     retain: bool,
+    /// Stored form of the rules that apply to the will, as its session has it.
+    pub(super) rules: Option<WallMs>,
 }
 
 impl WillTarget {
     pub(super) fn of(will: &Message) -> Self {
-        Self { topic: will.topic.detached(), qos: will.qos, retain: will.retain }
+        Self { topic: will.topic.detached(), qos: will.qos, retain: will.retain, rules: will.expires_at }
+    }
+
+    /// Returns a message without content that is authorized like the will.
+    pub(super) fn to_message(&self) -> Message {
+        Message {
+            topic: self.topic.clone(),
+            payload: Bytes::new(),
+            qos: self.qos,
+            retain: self.retain,
+            properties: Bytes::new(),
+            expires_at: None,
+            publisher: None,
+        }
     }
 }
 
@@ -92,7 +108,7 @@ impl Shard {
     /// wills are authorized when they are due.
     fn authorize_will(&self, conn: &mut Conn, fate: WillFate) -> WillFate {
         let target = conn.rare.as_mut().and_then(|rare| rare.will_target.take());
-        let Some(WillTarget { topic, qos, retain }) = target else { return fate };
+        let Some(WillTarget { topic, qos, retain, .. }) = target else { return fate };
         let allows = |rights: &Permissions| rights.may_publish(&topic, qos, retain);
         if matches!(fate, WillFate::Discard) || allows(conn.identity.permissions(&self.node.access)) {
             return fate;

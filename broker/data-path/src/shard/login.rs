@@ -2,6 +2,7 @@
 
 use super::Shard;
 use super::connection::Conn;
+use super::takeover::taken_over;
 use crate::delivery::arrival::BridgeLogin;
 use crate::delivery::confirmation::FRESH_WAIT;
 use crate::delivery::live::SessionRef;
@@ -11,7 +12,7 @@ use base_types::{ClientId, ClientKey, QoS, SubscriptionFilter, TopicName, WallMs
 use bytes::Bytes;
 use bytestring::ByteString;
 use futures_util::FutureExt;
-use inbox_api::SessionRules;
+use inbox_api::{InboxError, SessionRules, SessionVersion};
 use management::Activity;
 use management::model::BanKind;
 use mqtt_auth::{Acceptance, Access, ConnectInfo, Decision, Exchange, Grant, Permissions, Principal};
@@ -20,6 +21,7 @@ use mqtt_session::{AuthOutcome, AuthRequest, Event, Settings};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use tracing::debug;
 
 /// Interval at which a shard checks whether a client that waits for its authentication has closed its connection.
 const CHECK_EVERY: Duration = Duration::from_secs(1);
@@ -57,6 +59,16 @@ enum Coverage {
     Whole,
     /// Each message must be checked.
     Partial,
+}
+
+/// Change of a stored will, because its client has re-authenticated with other rules.
+struct WillChange {
+    inbox: ClientKey,
+    version: SessionVersion,
+    /// Stored form of the rules that apply from now on.
+    rules: WallMs,
+    /// Whether the new login allows the will.
+    is_allowed: bool,
 }
 
 impl Identity {
@@ -186,7 +198,7 @@ impl Shard {
                 }
                 if let Some(bridge) = &conn.identity.bridge {
                     let grant = Box::new(Grant { tenant: bridge.tenant.clone(), ..Grant::default() });
-                    return Some(self.decided(conn, Decision::Accept(grant, Acceptance::default()), &info));
+                    return self.decided(conn, Decision::Accept(grant, Acceptance::default()), &info);
                 }
                 conn.identity.connect_info = info.exchange.is_some().then(|| Box::new(info.clone()));
                 info
@@ -201,7 +213,7 @@ impl Shard {
         let (access, peer) = (Arc::clone(&self.node.access), Arc::clone(&conn.peer));
         let mut login = Box::pin(async move { (access.at(&peer.listener).login(&info).await, info) });
         if let Some((decision, info)) = (&mut login).now_or_never() {
-            return Some(self.decided(conn, decision, &info));
+            return self.decided(conn, decision, &info);
         }
         let (me, shard) = (conn.me, Rc::clone(self));
         self.spawn_for(me, async move {
@@ -211,14 +223,15 @@ impl Shard {
             };
             let Some(conn) = shard.find(me) else { return };
             let event = shard.decided(&mut conn.borrow_mut(), decision, &info);
-            shard.dispatch_to(&conn, event);
+            event.into_iter().for_each(|event| shard.dispatch_to(&conn, event));
         });
         None
     }
 
-    /// Records the decision of the authentication providers, and returns it for the session.
-    fn decided(&self, conn: &mut Conn, decision: Decision, info: &ConnectInfo) -> Event {
-        Event::Authenticated(match decision {
+    /// Records the decision of the authentication providers, and returns it for the session. If the stored will has to
+    /// change first, passes it to the session later.
+    fn decided(self: &Rc<Self>, conn: &mut Conn, decision: Decision, info: &ConnectInfo) -> Option<Event> {
+        let outcome = match decision {
             Decision::Accept(grant, acceptance) => {
                 let accepted = self.accept_login(conn, *grant, acceptance);
                 accepted.unwrap_or_else(|reason| AuthOutcome::Refuse { reason })
@@ -228,7 +241,52 @@ impl Shard {
                 conn.set_login_refusal(refusal, info);
                 AuthOutcome::Refuse { reason: refusal.reason_code() }
             }
-        })
+        };
+        if matches!(outcome, AuthOutcome::Accept { .. })
+            && let Some(change) = self.will_change(conn)
+        {
+            self.spawn_for(conn.me, Rc::clone(self).change_will(conn.me, change, outcome));
+            return None;
+        }
+        Some(Event::Authenticated(outcome))
+    }
+
+    /// Returns how the stored will of a client has to change after a re-authentication, if at all.
+    fn will_change(&self, conn: &mut Conn) -> Option<WillChange> {
+        let target = conn.rare.as_ref()?.will_target.as_ref()?;
+        let (will, stored, (inbox, version)) = (target.to_message(), target.rules, conn.inbox()?);
+        let is_allowed = conn.identity.permissions(&self.node.access).may_publish(&will.topic, will.qos, will.retain);
+        let rules = self.node.renewed_will_rules(conn.identity.principal.as_ref()?, &will, is_allowed)?;
+        (stored != Some(rules)).then_some(WillChange { inbox, version, rules, is_allowed })
+    }
+
+    /// Commits the change of a will, and only then acknowledges the re-authentication. If this node crashes, the node
+    /// that publishes the will knows nothing of the client but what is stored.
+    async fn change_will(self: Rc<Self>, me: SessionRef, change: WillChange, accepted: AuthOutcome) {
+        let WillChange { inbox, version, rules, is_allowed } = change;
+        let result = self.node.inbox.set_will_rules(&inbox, version, rules).await;
+        let Some(conn) = self.find(me).filter(|conn| conn.borrow().is_open()) else { return };
+        let refuse = |reason| Event::Authenticated(AuthOutcome::Refuse { reason });
+        let event = match result {
+            Ok(true) => {
+                if let Some(target) = &mut conn.borrow_mut().rare().will_target {
+                    target.rules = Some(rules);
+                }
+                Event::Authenticated(accepted)
+            }
+            // While a node runs release 0.3.0, only the end of its connection can remove a will.
+            Ok(false) if !is_allowed => {
+                conn.borrow_mut().report.refusal = Some(Reason::WillDenied);
+                refuse(ReasonCode::NotAuthorized)
+            }
+            Ok(false) => Event::Authenticated(accepted),
+            Err(InboxError::Fenced) => taken_over(),
+            Err(error) => {
+                debug!(client = %inbox.client, %error, "refused a re-authentication: the stored will of the client could not be changed");
+                refuse(ReasonCode::ServerBusy)
+            }
+        };
+        self.dispatch_to(&conn, event);
     }
 
     /// Records the identity that a provider has verified. Refuses a banned user, a client whose tenant this node does

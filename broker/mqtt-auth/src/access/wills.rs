@@ -1,5 +1,5 @@
 //! Authorizes the wills of authenticated clients. A username doesn't tell which provider accepted the client, so the
-//! rules that apply are determined at CONNECT and stored with the will.
+//! rules that apply are determined at each login and stored with the will.
 
 use super::Access;
 use super::cluster_rules::SharedRules;
@@ -22,6 +22,8 @@ pub enum WillRules {
     /// Like `Listed`, for the user of the cluster with this [incarnation](crate::UserSource::incarnation). Removing
     /// that user cancels the will.
     ClusterUser(u64),
+    /// The client has re-authenticated, and its new login denies the will.
+    Denied,
 }
 
 fn has_no_list((name, provider): &(String, Arc<dyn Provider>), client: &Principal) -> bool {
@@ -62,6 +64,7 @@ impl Access {
     #[must_use]
     pub fn allows_will(&self, client: &Principal, rules: WillRules, will: &Message) -> bool {
         match rules {
+            WillRules::Denied => false,
             WillRules::Own => self.at_any_unlisted(client, |shared| shared.refusal(&Rights::Node, client).is_none()),
             WillRules::Service => {
                 self.at_any_unlisted(client, |shared| allows(&shared.beside_service(client, self.generation()), will))
