@@ -130,14 +130,16 @@ pub struct Doubtful {
     pub reads: AtomicU64,
     /// Whether these calls wait, as during an election.
     pub is_electing: AtomicBool,
+    /// Whether only the log formats of release 0.3.0 may be written, as during an upgrade.
+    pub is_mixed: AtomicBool,
     /// Result of [`RangeClient::lineage`].
     pub id: Mutex<Option<RangeId>>,
 }
 
 impl Doubtful {
     fn new(range: impl RangeClient) -> Self {
-        let (doubt, released, late_is_done, reads, is_electing, id) = Default::default();
-        Self { range: Arc::new(range), doubt, released, late_is_done, reads, is_electing, id }
+        let (doubt, released, late_is_done, reads, is_electing, is_mixed, id) = Default::default();
+        Self { range: Arc::new(range), doubt, released, late_is_done, reads, is_electing, is_mixed, id }
     }
 
     /// Decides the outcome of the next command whose bytes contain `text`, such as a client id or a payload.
@@ -225,6 +227,10 @@ impl RangeClient for Doubtful {
 
     fn lineage(&self) -> Option<RangeId> {
         *self.id.lock()
+    }
+
+    fn may_write(&self, log_format: u32) -> bool {
+        log_format <= 4 || !self.is_mixed.load(Ordering::Relaxed)
     }
 
     fn is_remote(&self) -> bool {

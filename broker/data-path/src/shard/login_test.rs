@@ -2,7 +2,7 @@
 
 use crate::records::counters;
 use crate::shard::detach_test::with_will;
-use crate::testing::{Cluster, Device, clean, persistent, publish, until};
+use crate::testing::{Cluster, Device, Fate, clean, persistent, publish, until};
 use async_trait::async_trait;
 use base_types::{ClientId, QoS, TenantId, TopicFilter, TopicName, WallMs};
 use bytes::Bytes;
@@ -14,6 +14,7 @@ use mqtt_auth::{
 use mqtt_codec::{Auth, Connect, ConnectProperties, Packet, ReasonCode, Version, Will};
 use retain_store::RetainConfig;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 use stream_api::{Stage, Stream, StreamId};
 
@@ -259,16 +260,49 @@ async fn a_renewed_login_with_fewer_rights_applies_to_waiting_messages() {
     until("the message is dropped", || node.metrics.node().dropped.get(counters::NOT_AUTHORIZED) == 1).await;
 }
 
+async fn connect_with_will(cluster: &Cluster) -> Device {
+    let mut connect = with_will(with_method("badge:ann"));
+    connect.will.as_mut().unwrap().topic = TopicName::new("badges/will").unwrap();
+    cluster.connect(0, connect).await
+}
+
 #[tokio::test]
 async fn a_will_that_the_renewed_login_denies_is_dropped_although_a_listed_user_has_the_name() {
     let cluster = start(true).await;
-    let mut connect = with_will(with_method("badge:ann"));
-    connect.will.as_mut().unwrap().topic = TopicName::new("badges/will").unwrap();
-    let mut device = cluster.connect(0, connect).await;
+    let mut device = connect_with_will(&cluster).await;
     device.send(by_auth(ReasonCode::ReAuthenticate, "badge:ann:narrow")).await;
     assert_eq!(reason(&mut device).await, ReasonCode::Success);
     drop(device);
     // The CONNACK waits for earlier wills of the client.
     cluster.connect(0, with_method("badge:ann")).await;
     assert_eq!(cluster.members[0].node.metrics.node().dropped.get(counters::WILL_NOT_AUTHORIZED), 1);
+}
+
+#[tokio::test]
+async fn a_renewed_login_is_acknowledged_only_after_the_change_of_its_will_is_committed() {
+    let cluster = start(true).await;
+    let (mut device, store) = (connect_with_will(&cluster).await, &cluster.members[0].to_inboxes);
+    store.doom("", Fate::Late);
+    device.send(by_auth(ReasonCode::ReAuthenticate, "badge:ann:narrow")).await;
+    device.send(Packet::PingReq).await;
+    assert_eq!(device.answer().await, Some(Packet::PingResp));
+    store.release().await;
+    assert_eq!(reason(&mut device).await, ReasonCode::Success);
+
+    store.doom("", Fate::Lost);
+    device.send(by_auth(ReasonCode::ReAuthenticate, "badge:ann")).await;
+    assert_eq!(reason(&mut device).await, ReasonCode::ServerBusy);
+}
+
+#[tokio::test]
+async fn during_an_upgrade_a_renewed_login_that_denies_the_will_ends_the_connection() {
+    let cluster = start(true).await;
+    let member = &cluster.members[0];
+    member.to_inboxes.is_mixed.store(true, Ordering::Relaxed);
+    let mut device = connect_with_will(&cluster).await;
+    device.send(by_auth(ReasonCode::ReAuthenticate, "badge:ann")).await;
+    assert_eq!(reason(&mut device).await, ReasonCode::Success);
+    device.send(by_auth(ReasonCode::ReAuthenticate, "badge:ann:narrow")).await;
+    assert_eq!(reason(&mut device).await, ReasonCode::NotAuthorized);
+    until("the will is dropped", || member.node.metrics.node().dropped.get(counters::WILL_NOT_AUTHORIZED) == 1).await;
 }
