@@ -21,6 +21,7 @@ use self::copy::{read_copy, read_insert_during, read_step};
 use self::insert::read_insert;
 use self::spread::{read_assign, read_forget, read_number};
 use crate::schema::inbox::{client_id, read_u32, tenant_id};
+use crate::schema::lossless::Lossless;
 use crate::schema::subscription::{self, Due};
 use crate::streams::StreamCommand;
 use crate::transfer::adoption::Part;
@@ -78,6 +79,7 @@ const RESUME_EXPIRY: u8 = 31;
 /// [`NUMBER`] that begins with the time of the range's last recovery.
 const NUMBER_RECOVERED: u8 = 32;
 const WILL_RULES: u8 = 33;
+const LOSSLESS: u8 = 34;
 
 /// First format version of the Raft log with [`DEFER_WILLS`] and [`RESUME_EXPIRY`].
 pub(crate) const RESTORE_END_FORMAT: u32 = 5;
@@ -92,8 +94,8 @@ pub(crate) const HANDING_FORMAT: u32 = 3;
 pub(crate) const RESUMING_FORMAT: u32 = 4;
 /// First format version of the Raft log with [`ATTACH_STAMPED`].
 pub(crate) const STAMPED_FORMAT: u32 = 5;
-/// First format version of the Raft log with [`Commit::freeing`], [`NUMBER_RECOVERED`], and the time of a recovery
-/// in [`INSERT`].
+/// First format version of the Raft log with [`Commit::freeing`], [`NUMBER_RECOVERED`], [`LOSSLESS`], and the time of a
+/// recovery in [`INSERT`].
 pub(crate) const FREEING_FORMAT: u32 = 5;
 /// First format version of the Raft log with [`extended`] commands and [`RETAINED_PAGE`].
 pub(crate) const EXTENDED_FORMAT: u32 = 5;
@@ -239,6 +241,8 @@ pub(crate) enum Command {
     Forget {
         sources: Vec<KnownSource>,
     },
+    /// Records that a recovery has lost nothing. Only the recovery itself writes this command.
+    Lossless(Lossless),
     /// Takes a step of the move from a single range to several new ones.
     Step {
         attempt: u64,
@@ -331,6 +335,13 @@ pub(crate) fn put_run(out: &mut impl BufMut, run: NodeRun) {
 
 pub(crate) fn read_run(r: &mut Reader) -> Result<NodeRun, WireError> {
     Ok(NodeRun { node: NodeId(r.u64()?), incarnation: Incarnation(r.varint()?) })
+}
+
+/// Encodes [`Command::Lossless`]. Needs [`FREEING_FORMAT`].
+pub(crate) fn lossless(period: Lossless) -> Bytes {
+    let mut out = begin(LOSSLESS, 20);
+    period.encode_to(&mut out);
+    out.into()
 }
 
 /// Encodes the command that ends a connection's ownership of its session. `has_secs` may be true only if all nodes can
@@ -635,6 +646,7 @@ impl Command {
                 Self::Assign { incarnation, seq, gone, receiver }
             }
             FORGET => Self::Forget { sources: read_forget(&mut r)? },
+            LOSSLESS => Self::Lossless(Lossless::decode(&mut r)?),
             STEP => {
                 let (attempt, step, value) = read_step(&mut r)?;
                 Self::Step { attempt, step, value }
@@ -657,7 +669,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_bytes_are_read_or_refused(kind in 0u8..=WILL_RULES, bytes in prop::collection::vec(any::<u8>(), 0..64)) {
+        fn any_bytes_are_read_or_refused(kind in 0u8..=LOSSLESS, bytes in prop::collection::vec(any::<u8>(), 0..64)) {
             let mut command = vec![FORMAT, kind];
             command.extend(bytes);
             let _ = Command::decode(command.into());

@@ -3,6 +3,7 @@
 use crate::InboxConfig;
 use crate::command;
 use crate::index::{KnownSessions, SessionIndex};
+use crate::schema::lossless::Lossless;
 use crate::schema::spreading::Spreading;
 use crate::state::{Notice, State};
 use crate::streams::transfer;
@@ -203,6 +204,11 @@ impl Coproc for InboxCoproc {
     /// connection has read already, and it would skip them.
     fn on_other_group(&mut self) {
         self.shared.interrupt_all();
+    }
+
+    fn after_lossless_recovery(&self, before: RangeId, after: RangeId, log_format: u32) -> Option<Bytes> {
+        let period = Lossless { after: before.rolled_back_at()?, upto: after.rolled_back_at()? };
+        (log_format >= command::FREEING_FORMAT).then(|| command::lossless(period))
     }
 
     fn import(

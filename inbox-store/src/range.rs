@@ -211,9 +211,15 @@ impl SessionRange {
         result
     }
 
-    /// Returns when the range was last promoted, or recovered with a possible loss.
+    /// Returns when the range was last promoted or recovered, unless it has never lost a write. Commands name this
+    /// time, and the replicas derive that of the last possible loss from it.
     pub(crate) fn last_recovery(&self) -> Option<WallMs> {
         self.lineage()?.rolled_back_at()
+    }
+
+    /// Returns when the range was last promoted, or recovered with a possible loss. Needs a replica on this node.
+    pub(crate) fn last_loss(&self) -> Option<WallMs> {
+        self.last_recovery().map(|at| self.handle.shared.state.lock().last_loss(at))
     }
 
     pub(crate) async fn detach(&self, detach: Detach) -> Result<(), InboxError> {

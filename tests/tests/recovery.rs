@@ -2,7 +2,7 @@
 //! that an operator has evicted. `make lab` tests lost majorities under load.
 
 use hermod_tests::lab::{Cluster, ClusterSetup, Net, STORES};
-use hermod_tests::wire::{Connect, Level};
+use hermod_tests::wire::{self, AckKind, Connect, Incoming, Level, Publish};
 use hermod_tests::{Client, wait_until};
 use std::path::Path;
 use std::time::Duration;
@@ -14,6 +14,16 @@ const LIMIT: Duration = Duration::from_secs(300);
 fn three<'n>(net: &'n Net, directory: &Path) -> io::Result<Cluster<'n>> {
     let setup = ClusterSetup::of(3)?;
     Cluster::start(net, setup, directory, LIMIT)
+}
+
+/// Repeats a command on a node until each store has `count` voters.
+fn until_voters(cluster: &Cluster<'_>, node: usize, count: usize, command: &[&str]) -> io::Result<()> {
+    wait_until("each store has the expected voters", LIMIT, || {
+        cluster.run(node, command)?;
+        let stores = cluster.json(node, "/cluster")?["stores"].take();
+        let voters = |store: usize| stores[store]["ranges"][0]["voters"].as_array().map(Vec::len);
+        Ok((0..STORES.len()).all(|store| voters(store) == Some(count)))
+    })
 }
 
 #[test]
@@ -116,14 +126,6 @@ fn a_recovery_that_loses_a_removal_raises_an_alarm_and_the_returning_node_names_
 fn a_node_that_missed_two_recoveries_does_not_claim_that_its_writes_have_survived() -> io::Result<()> {
     let (net, scratch) = (Net::loopback(3), TempDir::new()?);
     let mut cluster = three(&net, scratch.path())?;
-    let until_voters = |cluster: &Cluster<'_>, count: usize, command: &[&str]| {
-        wait_until("each store has the expected voters", LIMIT, || {
-            cluster.run(0, command)?;
-            let stores = cluster.json(0, "/cluster")?["stores"].take();
-            let voters = |store: usize| stores[store]["ranges"][0]["voters"].as_array().map(Vec::len);
-            Ok((0..STORES.len()).all(|store| voters(store) == Some(count)))
-        })
-    };
     cluster.kill(0)?;
     let retained = r#"{"topic": "meter", "payload": "lost", "qos": 1, "retain": true}"#;
     wait_until("the message is stored", LIMIT, || {
@@ -133,11 +135,11 @@ fn a_node_that_missed_two_recoveries_does_not_claim_that_its_writes_have_survive
     cluster.kill(2)?;
     cluster.launch(0)?;
     wait_until("the survivor answers", LIMIT, || Ok(cluster.run(0, &["recover", "--dry-run"])?.0 == Some(2)))?;
-    until_voters(&cluster, 1, &["recover", "--yes"])?;
+    until_voters(&cluster, 0, 1, &["recover", "--yes"])?;
     cluster.launch(2)?;
-    until_voters(&cluster, 2, &["status"])?;
+    until_voters(&cluster, 0, 2, &["status"])?;
     cluster.kill(2)?;
-    until_voters(&cluster, 1, &["recover", "--yes"])?;
+    until_voters(&cluster, 0, 1, &["recover", "--yes"])?;
 
     cluster.launch(1)?;
     let mut listed = String::new();
@@ -146,6 +148,59 @@ fn a_node_that_missed_two_recoveries_does_not_claim_that_its_writes_have_survive
         Ok(listed.contains("the current data"))
     })?;
     assert!(listed.contains("may lack any of its writes"), "{listed}");
+    Ok(())
+}
+
+#[test]
+fn a_qos_2_retry_arrives_once_after_a_lossless_recovery_that_follows_a_lossy_one() -> io::Result<()> {
+    let (net, scratch) = (Net::loopback(3), TempDir::new()?);
+    let mut cluster = three(&net, scratch.path())?;
+    wait_until("the nodes write the newest log format", LIMIT, || {
+        let nodes = cluster.json(0, "/cluster")?["nodes"].take();
+        Ok(nodes.as_array().is_some_and(|nodes| nodes.iter().all(|node| node["logFormat"].as_u64() >= Some(5))))
+    })?;
+    cluster.kill(1)?;
+    cluster.kill(2)?;
+    until_voters(&cluster, 0, 1, &["recover", "--yes"])?;
+    cluster.launch(1)?;
+    until_voters(&cluster, 0, 2, &["status"])?;
+    // Only the voter with the smaller replica ID can prove that it has everything.
+    let status = cluster.json(0, "/cluster")?;
+    let voters = status["stores"][0]["ranges"][0]["voters"].as_array().into_iter().flatten();
+    let first = voters.min_by_key(|voter| voter["replica"].as_str()).ok_or(io::ErrorKind::NotFound)?;
+    let survivor = usize::from(first["node"] != status["me"]);
+
+    let address = cluster.mqtt(survivor);
+    let connect = |name: &str| {
+        let mut client = None;
+        wait_until("the client is connected", LIMIT, || {
+            client = Client::connect(address, &Connect::persistent(Level::V5, name)).ok();
+            Ok(client.is_some())
+        })?;
+        client.ok_or_else(|| io::Error::from(io::ErrorKind::NotConnected))
+    };
+    let publish_without_release = |dup: bool| {
+        let (mut client, mut out) = (connect("publisher")?, Vec::new());
+        let publish = Publish { dup, qos: 2, retain: false, packet_id: 99, topic: b"a", payload: b"once" };
+        wire::publish(&mut out, Level::V5, &publish);
+        client.send(&out)?;
+        client.wait("a PUBREC", |it| matches!(it, Incoming::Ack(AckKind::PubRec, 99, 0)).then_some(()))?;
+        io::Result::Ok(client)
+    };
+    let mut subscriber = connect("subscriber")?;
+    assert_eq!(subscriber.subscribe("a", 2)?, 2);
+    subscriber.disconnect()?;
+    drop(publish_without_release(false)?);
+    cluster.kill(1 - survivor)?;
+    until_voters(&cluster, survivor, 1, &["recover", "--yes"])?;
+    wait_until("the log reports that the sessions have lost nothing", LIMIT, || {
+        let events = cluster.events(survivor, "rangeRecovered");
+        Ok(events.iter().any(|event| event["store"] == "inbox" && event["lostAtMost"] == 0))
+    })?;
+
+    publish_without_release(true)?.publish("a", "next", 2, false)?;
+    let payloads: Vec<_> = connect("subscriber")?.messages(2)?.into_iter().map(|(_, payload)| payload).collect();
+    assert_eq!(payloads, ["once", "next"]);
     Ok(())
 }
 

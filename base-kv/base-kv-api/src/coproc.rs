@@ -57,6 +57,14 @@ pub trait Coproc: Send + 'static {
     /// which.
     fn on_other_group(&mut self) {}
 
+    /// Returns a command for the Raft group `after`, which continues `before` and provably has all its acknowledged
+    /// writes. The group applies the command after those writes, and before any new one. The command must not need a
+    /// newer format than `log_format`.
+    fn after_lossless_recovery(&self, before: RangeId, after: RangeId, log_format: u32) -> Option<Bytes> {
+        let _ = (before, after, log_format);
+        None
+    }
+
     /// Returns whether the store is of a kind whose data can't be created again after a loss. The answer does not
     /// depend on whether the store has data now. It matters when the nodes of two clusters that were created separately
     /// find each other: a cluster without such data sets its replicas aside on disk and joins the other cluster.

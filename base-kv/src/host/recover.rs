@@ -10,7 +10,8 @@
 //! 4. Copy: the survivor's data is copied to the new slot. The survivor still answers reads during the copy, and then
 //!    it stops.
 //! 5. Switch, in one write: the new replica's Raft log gets the entries that the copied data lacks, and one more that
-//!    makes the new replica the only member. The new replica is recorded as in use, and the survivor as archived.
+//!    makes the new replica the only member. The new replica is recorded as in use, and the survivor as archived. If
+//!    nothing is lost, the store may add a command to the log.
 //! 6. Start: the new replica elects itself and applies the log entries that the copied data lacks.
 //!
 //! If the process crashes before step 5, the node still has the old replica. If it crashes later, the node has the
@@ -24,7 +25,7 @@ use super::record::State;
 use super::{Host, Inner, Slots};
 use crate::off_thread::off_thread;
 use crate::raft::{
-    self, Change, LogId, LogStore, Membership, PROMISE, Promise, RECORD, Slot, copy_data, copy_log, slot_key,
+    self, Change, LogId, LogStore, Membership, PROMISE, Promise, Proposal, RECORD, Slot, copy_data, copy_log, slot_key,
 };
 use crate::random::random;
 use crate::range::{Client, Replica, Shared};
@@ -275,7 +276,10 @@ impl Inner {
             others: answers.into_iter().skip(1).map(|answer| answer.member).collect(),
             known: order.known.clone(),
         };
-        self.switch(&mut slots, &client, &old, to, copied, &report).await?;
+        let log_format = self.shared.log_format.writes();
+        let first = is_lossless.then(|| old.machine.after_lossless_recovery(order.range, later, log_format)).flatten();
+        let first = first.map(|command| Proposal::without_proposer(&command, at));
+        self.switch(&mut slots, &client, &old, to, (copied, first), &report).await?;
         tracing::warn!(
             store, range = %report.before, %later, survivor = %report.survivor, last = report.last.1,
             lost_at_most = report.lost_at_most,
@@ -341,13 +345,14 @@ impl Inner {
     }
 
     /// Stops the surviving replica, and starts its copy instead, which is the only voter of the new Raft group.
+    /// That group applies `first` before any new command.
     pub(super) async fn switch(
         &self,
         slots: &mut Slots,
         client: &Arc<Client>,
         old: &Arc<Replica>,
         to: ReplicaId,
-        copied: Option<LogId>,
+        (copied, first): (Option<LogId>, Option<Proposal>),
         report: &RecoveryReport,
     ) -> Result<(), ExecuteError> {
         // Balancers have to see during the switch that this node has data of the range.
@@ -357,7 +362,7 @@ impl Inner {
         self.replicas.write().remove(&old.id.counter);
         client.put(None);
         old.stop("a recovery has continued its range with a copy of it").await;
-        let switched = self.write_switch(slots, old.id, to, copied, report).await;
+        let switched = self.write_switch(slots, old.id, to, (copied, first), report).await;
         let live = if switched.is_ok() { to } else { old.id };
         let record = slots.records.iter().find(|record| record.counter == live.counter).cloned();
         let opened = match &record {
@@ -380,7 +385,7 @@ impl Inner {
         slots: &mut Slots,
         old: ReplicaId,
         to: ReplicaId,
-        copied: Option<LogId>,
+        (copied, first): (Option<LogId>, Option<Proposal>),
         report: &RecoveryReport,
     ) -> Result<(), KvError> {
         let Shared { log, data, writer, node, .. } = self.shared.clone();
@@ -390,7 +395,7 @@ impl Inner {
         let flushed = off_thread(move || flushed.flush()).await;
         flushed.map_err(|error| KvError { doing: "archive a replica", cause: error.to_string() })??;
         let log = LogStore::open(Slot(old.counter), log, data, writer, Arc::default())?;
-        let (mut changes, last) = copy_log(&log, copied, to, raft::Host(node))?;
+        let (mut changes, last) = copy_log(&log, copied, to, raft::Host(node), first)?;
         let origin = Origin { before: report.before, fork: last, parent: Some(Slot(old.counter)) };
         let archived = Archived { at: report.at, successor: Some(report.after), fork: last };
         changes.extend(report.lost_probably.map(|lost| Estimate(lost).change(Slot(to.counter))));

@@ -6,7 +6,7 @@
 
 use super::codec::{log_id_bytes, vote_bytes};
 use super::keys::{PURGED, Slot, VOTE, applied_key, data_key, slot_key, slot_span};
-use super::{Change, Entry, Host, LeaderId, LogId, LogStore, Machine, Membership, Vote};
+use super::{Change, Entry, Host, LeaderId, LogId, LogStore, Machine, Membership, Proposal, Vote};
 use crate::copying::CopyStep;
 use crate::engine::Engine;
 use base_kv_api::{KvError, ReplicaId, Visit};
@@ -63,12 +63,13 @@ pub(crate) fn copy_data(
 ///
 /// The old log can have entries that were not applied to the copied data yet. It is unknown which of them were
 /// committed and acknowledged, so the copy gets them all. Only entries that changed the membership of the old Raft
-/// group are replaced by blank ones. An additional last entry makes the copy the only voter.
+/// group are replaced by blank ones. An additional entry makes the copy the only voter, and `first` follows it.
 pub(crate) fn copy_log(
     log: &LogStore,
     copied: Option<LogId>,
     to: ReplicaId,
     home: Host,
+    first: Option<Proposal>,
 ) -> Result<(Vec<Change>, Option<LogId>), KvError> {
     let (vote, purged) = log.marks();
     if purged > copied {
@@ -88,6 +89,9 @@ pub(crate) fn copy_log(
     let members = Membership::new(vec![BTreeSet::from([to])], BTreeMap::from([(to, home)])).map_err(failed)?;
     let log_id = LogId::new(leader, last.map_or(0, |id| id.index + 1));
     entries.push(Entry { log_id, payload: EntryPayload::Membership(members) });
+    if let Some(first) = first {
+        entries.push(Entry { log_id: LogId::new(leader, log_id.index + 1), payload: EntryPayload::Normal(first) });
+    }
     let slot = Slot(to.counter);
     let changes = vec![
         Change::Put(slot_key(slot, VOTE), vote_bytes(&Vote { leader_id: leader, committed: false })),

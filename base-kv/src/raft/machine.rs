@@ -270,6 +270,11 @@ impl Machine {
         self.coproc.lock().keeps_data()
     }
 
+    /// Returns the coprocessor's first command for the Raft group `after`, which continues `before` without a loss.
+    pub(crate) fn after_lossless_recovery(&self, before: RangeId, after: RangeId, log_format: u32) -> Option<Bytes> {
+        self.coproc.lock().after_lossless_recovery(before, after, log_format)
+    }
+
     /// Waits until all log entries up to an index are applied.
     pub(crate) async fn reached(&self, index: u64) {
         // Waiting can't fail, because the sender exists as long as `self`.

@@ -11,12 +11,12 @@ use std::fmt;
 /// Layout: one byte with the format version; then 8 bytes each for the timestamp, the id of the proposer, the number of
 /// the series that the entry belongs to, and the number of the entry in that series (see [`Origin`]); then 4 bytes with
 /// the number of commands; then each command with its length in front. Commands are read as slices of these bytes.
-/// Format 1 was written by nodes without a cluster, and has no proposer. Format 3 is an entry with which the first
-/// release merged the data of two clusters (a [`Decree`]): the format version, the timestamp, then the content of the
-/// `Decree`. Format 4 is like format 2, but its proposer has no replica of the range. So all replicas keep the replies
-/// to the commands, for the case that their node has to answer the proposer. Format 5 contains proposals of several
-/// nodes, which the leader has merged ([`Proposal::merged`]): the format version, the timestamp, then each proposal in
-/// format 2 or 4, with its length in front.
+/// Format 1 has no proposer. Nodes without a cluster wrote it, and recoveries do. Format 3 is an entry with which the
+/// first release merged the data of two clusters (a [`Decree`]): the format version, the timestamp, then the content of
+/// the `Decree`. Format 4 is like format 2, but its proposer has no replica of the range. So all replicas keep the
+/// replies to the commands, for the case that their node has to answer the proposer. Format 5 contains proposals of
+/// several nodes, which the leader has merged ([`Proposal::merged`]): the format version, the timestamp, then each
+/// proposal in format 2 or 4, with its length in front.
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct Proposal(pub(crate) Bytes);
 
@@ -92,6 +92,15 @@ impl Proposal {
             Some(&other) => Err(WireError::UnknownFormat(other)),
             None => Err(WireError::Truncated),
         }
+    }
+
+    /// Creates an entry that is written directly into a Raft log. It needs no proposer, because nobody repeats it.
+    pub(crate) fn without_proposer(command: &[u8], stamped: WallMs) -> Self {
+        let mut bytes = vec![FORMAT_ALONE];
+        bytes.put_u64(stamped.0);
+        bytes.put_u32(1);
+        put_prefixed(&mut bytes, command);
+        Self(bytes.into())
     }
 
     /// Merges proposals into one log entry. Replicas apply each of them as if it had an entry of its own.

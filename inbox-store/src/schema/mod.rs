@@ -14,6 +14,7 @@ pub(crate) mod ended;
 pub(crate) mod entry;
 pub(crate) mod inbound;
 pub(crate) mod inbox;
+pub(crate) mod lossless;
 pub(crate) mod released;
 pub(crate) mod source;
 pub(crate) mod spreading;
@@ -49,6 +50,7 @@ pub(crate) enum KeyKind {
     Partition = 18,
     Position = 19,
     Record = 20,
+    Lossless = 21,
 }
 
 impl KeyKind {

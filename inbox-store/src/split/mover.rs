@@ -303,7 +303,7 @@ impl Copier<'_> {
             self.tell(99).await?;
             self.catch_up(&changes).await?;
         }
-        if let Some(at) = single.last_recovery().filter(|_| single.keeps_history()) {
+        if let Some(at) = single.last_loss().filter(|_| single.keeps_history()) {
             try_join_all(self.ranges.all().iter().map(|range| range.step(attempt, Step::Inherit, at.0))).await?;
         }
         let last = async {

@@ -1,9 +1,10 @@
 //! Tests of sessions that move from a single range to eight new ones, while their clients use them, and while nodes
 //! die.
 
-use crate::command::{Change, Copies, Step, client_tag};
+use crate::command::{self, Change, Copies, Step, client_tag};
 use crate::range::{Pass, SessionRange};
 use crate::schema::KeyKind;
+use crate::schema::lossless::Lossless;
 use crate::store::store_test::{eventually, filter, payloads, settle, with_will};
 use crate::store::{Division, InboxStore, RANGES, RangeParts};
 use crate::testing::{START, attach, client, inbox, insert, message, to};
@@ -478,6 +479,26 @@ async fn clients_that_return_after_a_recovery_and_the_move_lose_no_message_to_an
     let attached = store.attach(connecting(&subscriber, later)).await.unwrap();
     let queue = store.fetch(&inbox(&subscriber), attached.version.unwrap(), 1, 10, 1 << 20).await.unwrap();
     assert!(attached.unfreed.contains(&queue[1].seq), "{:?} lacks {}", attached.unfreed, queue[1].seq);
+}
+
+#[tokio::test]
+async fn the_new_ranges_inherit_no_loss_from_a_lossless_recovery_that_follows_a_lossy_one() {
+    let cluster = Cluster::new();
+    let (store, name) = (&cluster.stores[0], name_in(0));
+    let connecting = |since| Attach { node: run(0), since, ..attach(&name, 100) };
+    let period = Lossless { after: START.plus_secs(1), upto: START.plus_secs(2) };
+    let lossy = RangeId { id: 0, lineage: 1, epoch: 1 }.recovered(period.after, 0, 1);
+    *cluster.ids[0].lock() = Some(lossy);
+    cluster.attach(0, connecting(period.after.0 + 1)).await;
+
+    store.whole.only().unwrap().range.mutate(command::lossless(period)).await.unwrap();
+    *cluster.ids[0].lock() = Some(lossy.recovered_without_loss(period.upto, 0, 1));
+    cluster.choose(0).await.unwrap();
+    cluster.spread(0).await.unwrap();
+    cluster.until_spread(0).await;
+
+    let attached = store.attach(connecting(period.upto.0 + 1)).await.unwrap();
+    assert!(attached.session_present && attached.unfreed.is_empty(), "{:?}", attached.unfreed);
 }
 
 #[tokio::test]

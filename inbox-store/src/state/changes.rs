@@ -28,7 +28,7 @@ impl ChangedKeys {
         self.bytes += key.len() + value.len();
         // A message that several queues share is copied together with their entries.
         let is = |kind: KeyKind| key.first() == Some(&(kind as u8));
-        if !is(KeyKind::Body) && !is(KeyKind::BodyRefs) && !is(KeyKind::Spreading) {
+        if !is(KeyKind::Body) && !is(KeyKind::BodyRefs) && !is(KeyKind::Spreading) && !is(KeyKind::Lossless) {
             self.keys.insert(key.to_vec());
         }
     }

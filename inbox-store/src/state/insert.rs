@@ -93,13 +93,14 @@ impl State {
                 continue;
             }
             let inherited = self.inherited_recovery().filter(|_| receiver.qos == QoS::ExactlyOnce);
+            let recovered_at = insert.context.recovered_at.map(|at| self.last_loss(at)).max(inherited);
             let found = self.inboxes.get_mut(&receiver.incarnation);
             let Some(inbox) = found.filter(|i| i.tag == receiver.tag && i.id.tenant == insert.tenant) else {
                 outcomes.push(InsertOutcome::NoInbox);
                 continue;
             };
             // Do this before the new message gets a number that a lost message may have had.
-            if insert.context.recovered_at.max(inherited).is_some_and(|at| inbox.note_rollback(at.0)) {
+            if recovered_at.is_some_and(|at| inbox.note_rollback(at.0)) {
                 inbox.save_record(space);
                 // A connection from before the recovery would send the message at once. The next one would then free
                 // its packet id, and the client would accept the message twice.

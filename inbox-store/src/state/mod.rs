@@ -37,6 +37,7 @@ use crate::ledger::{Ledger, TenantUsage};
 use crate::reply;
 use crate::schema::ended::RemainingQueue;
 use crate::schema::inbox::Holder;
+use crate::schema::lossless::Lossless;
 use crate::schema::source::SourceKind;
 use crate::schema::spreading::Spreading;
 use crate::streams::StreamsState;
@@ -91,6 +92,8 @@ pub(crate) struct State {
     remote_nodes: RemoteNodes,
     /// Progress of this range in the move of the sessions to new ranges; `None` if there is no such move.
     spreading: Option<Spreading>,
+    /// Latest recoveries that have lost nothing, although the id of the range can't show it.
+    lossless: Option<Lossless>,
     /// Sessions that are copied to this new range, loaded before it serves them, so that their clients need not wait
     /// for that.
     arriving: Option<Box<State>>,
@@ -172,6 +175,7 @@ impl State {
             journal: Journal::default(),
             remote_nodes: RemoteNodes::default(),
             spreading: None,
+            lossless: None,
             arriving: None,
             changes: None,
             cached: BTreeSet::new(),
@@ -242,6 +246,7 @@ impl State {
                 self.assign((incarnation, seq), receiver, gone, space)
             }
             Command::Forget { sources } => Ok(self.forget(&sources, space)),
+            Command::Lossless(period) => Ok(self.note_lossless(period, space)),
             Command::Step { attempt, step, value } => self.step(cx, attempt, step, value, space),
             Command::Copy { attempt, number, copies } => self.copy(attempt, number, &copies, space),
             Command::Stream(command) => self.streams.apply(cx, command, &mut self.ledger, space).map(reply::stream),

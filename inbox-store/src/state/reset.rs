@@ -3,21 +3,25 @@
 use super::{Notice, State};
 use crate::inbox::Inbox;
 use crate::schema::inbox::Holder;
+use crate::schema::lossless::{self, Lossless};
 use crate::schema::spreading::{self, Stage};
 use crate::{InboxConfig, corrupt};
 use base_kv_api::{KvError, KvRead};
+use base_types::wire::Reader;
 
 impl State {
     /// Loads the state of all sessions from the stored keys.
     pub(crate) fn from_keys(config: InboxConfig, keys: &dyn KvRead) -> Result<Self, KvError> {
         let value = keys.get(&spreading::KEY)?.map(spreading::decode).transpose();
         let spreading = value.map_err(corrupt("read how far the sessions are spread"))?;
+        let value = keys.get(&lossless::KEY)?.map(|value| Lossless::decode(&mut Reader::new(value))).transpose();
+        let lossless = value.map_err(corrupt("read which recoveries have lost nothing"))?;
         let mut fresh = Self::new(config);
         // Copies that are not complete belong to no client yet.
         if !spreading.is_some_and(|it| matches!(it.stage, Stage::Filling | Stage::Filled | Stage::Emptied)) {
             fresh.load(keys)?;
         }
-        Ok(Self { spreading, ..fresh })
+        Ok(Self { spreading, lossless, ..fresh })
     }
 
     /// Rebuilds the state of all sessions from the stored keys.

@@ -1,14 +1,37 @@
 //! Tracks the packet ids that a client may hold for QoS 2 messages that a restore, an import or a recovery has lost
 //! (`docs/decisions/packet-ids.md`).
 
+use super::State;
 use super::attach::RESTORED;
 use crate::inbox::Inbox;
+use crate::reply;
 use crate::schema::inbox::Rollback;
+use crate::schema::lossless::{self, Lossless};
+use base_kv_api::KvSpace;
+use base_types::WallMs;
+use bytes::Bytes;
 use inbox_api::{Freeing, PACKET_IDS};
 
 /// Number of connections in a row that may leave the PUBRELs unanswered. Some libraries ignore an unexpected PUBREL or
 /// disconnect, and would never get another QoS 2 message.
 const UNANSWERED_MAX: u8 = 3;
+
+impl State {
+    /// Returns the time of the last recovery that may have lost writes, up to the recovery at the time `named`.
+    pub(crate) fn last_loss(&self, named: WallMs) -> WallMs {
+        self.lossless.filter(|period| named <= period.upto).map_or(named, |period| named.min(period.after))
+    }
+
+    /// Stores a period without a loss, joined to the previous one if no loss lies between them.
+    pub(super) fn note_lossless(&mut self, period: Lossless, space: &mut dyn KvSpace) -> Bytes {
+        let joined = Lossless { after: self.last_loss(period.after), ..period };
+        let mut value: Vec<u8> = Vec::new();
+        joined.encode_to(&mut value);
+        space.put(&lossless::KEY, &value);
+        self.lossless = Some(joined);
+        reply::done()
+    }
+}
 
 impl Inbox {
     /// Marks all packet ids as unfreed if the session was imported, or its latest connection began before the recovery

@@ -32,7 +32,7 @@ impl State {
     pub(super) fn accepts(&self, command: &Command) -> bool {
         let Some(Spreading { attempt: latest, stage, .. }) = self.spreading else { return true };
         match command {
-            Command::Step { .. } | Command::Copy { .. } => true,
+            Command::Step { .. } | Command::Copy { .. } | Command::Lossless(_) => true,
             // This one changes nothing. Its reply proves that all commands before it are applied.
             Command::SettleEnded { incarnations } if incarnations.is_empty() => true,
             Command::InsertDuring { attempt, .. } => *attempt == latest && !stage.is_closed(),
@@ -183,7 +183,7 @@ impl State {
             match self.arriving.take() {
                 Some(mut arriving) => {
                     arriving.load_common(space)?;
-                    self.replace(Self { spreading: self.spreading, ..*arriving });
+                    self.replace(Self { spreading: self.spreading, lossless: self.lossless, ..*arriving });
                 }
                 None => self.reset(space)?,
             }

@@ -1,9 +1,12 @@
 //! Tests of the packet ids that a client has to free after a restore, an import or a recovery.
 
 use super::store_test::{Node, Restricted, TestAnswer};
-use crate::testing::{LIMITS, START, attach, inbox, insert, message, to};
-use crate::{ImportedSession, ImportedState};
-use base_kv_api::{NEWEST_LOG_FORMAT, RangeId};
+use crate::schema::lossless::Lossless;
+use crate::state::State;
+use crate::testing::{LIMITS, NODE, START, attach, inbox, insert, message, to};
+use crate::{ImportedSession, ImportedState, InboxConfig, InboxCoproc, command};
+use base_kv_api::testing::MemSpace;
+use base_kv_api::{ApplyCx, Coproc, NEWEST_LOG_FORMAT, RangeClient, RangeId};
 use base_types::{Message, PacketId, QoS, WallMs};
 use inbox_api::{Attach, Commit, Freeing, Insert, Origin, PACKET_IDS, SessionVersion};
 use std::ops::Range;
@@ -144,6 +147,60 @@ async fn a_retry_after_a_lossless_recovery_is_queued_once() {
     assert_eq!(publish(&node, connect(&node, at.0 + 1).await.0).await, 1);
 }
 
+/// Recovers the range once more, a minute after the last time, and returns the time of the recovery.
+async fn recover_again(range: &Restricted, is_lossless: bool) -> u64 {
+    let before = range.lineage().unwrap();
+    let at = before.recovered_at().unwrap().plus_secs(60);
+    let after = if is_lossless { before.recovered_without_loss(at, 0, 1) } else { before.recovered(at, 0, 1) };
+    if is_lossless {
+        let coproc = InboxCoproc::new(InboxConfig::new(NODE)).0;
+        assert_eq!(coproc.after_lossless_recovery(before, after, 4), None, "release 0.3.0 can't read it");
+        range.mutate(coproc.after_lossless_recovery(before, after, NEWEST_LOG_FORMAT).unwrap()).await.unwrap();
+    }
+    *range.id.lock() = Some(after);
+    at.0
+}
+
+#[tokio::test]
+async fn lossless_recoveries_after_a_lossy_one_change_nothing_for_a_session_that_was_used_in_between() {
+    let (node, range) = Node::restricted(NEWEST_LOG_FORMAT);
+    let (mut version, _) = connect(&node, recover(&range) + 1).await;
+    assert_eq!(publish(&node, version).await, 1);
+    for _ in 0..2 {
+        let at = recover_again(&range, true).await;
+        assert_eq!(publish(&node, version).await, 1);
+        let unfreed;
+        (version, unfreed) = connect(&node, at + 1).await;
+        assert_eq!((publish(&node, version).await, unfreed), (1, 0..0));
+    }
+}
+
+#[tokio::test]
+async fn a_lossless_recovery_hides_no_lossy_one_since_the_last_connection() {
+    for are_lossless in [&[true][..], &[true, false], &[true, false, true]] {
+        let (node, range) = Node::restricted(NEWEST_LOG_FORMAT);
+        // The session is used just before the last lossy recovery.
+        let since = if are_lossless.contains(&false) { recover(&range) + 1 } else { START.0 };
+        assert_eq!(publish(&node, connect(&node, since).await.0).await, 1);
+        let mut at = recover(&range);
+        for is_lossless in are_lossless {
+            at = recover_again(&range, *is_lossless).await;
+        }
+        let (version, unfreed) = connect(&node, at + 1).await;
+        assert_eq!((publish(&node, version).await, unfreed.is_empty()), (2, false), "{are_lossless:?}");
+    }
+}
+
+#[test]
+fn a_replica_that_starts_again_knows_which_recoveries_have_lost_nothing() {
+    let period = Lossless { after: WallMs(10), upto: WallMs(20) };
+    let (mut space, config) = (MemSpace::default(), InboxConfig::new(NODE));
+    let cx = ApplyCx { index: 1, position: 0, stamped: START };
+    State::new(config.clone()).mutate(&cx, &command::lossless(period), &mut space).unwrap();
+    let state = State::from_keys(config, &space).unwrap();
+    assert_eq!([5, 10, 15, 20, 21].map(|named| state.last_loss(WallMs(named)).0), [5, 10, 10, 10, 21]);
+}
+
 #[tokio::test]
 async fn the_store_gives_up_after_three_connections_in_a_row_without_an_answer() {
     let node = Node::new();
@@ -159,7 +216,7 @@ async fn the_store_gives_up_after_three_connections_in_a_row_without_an_answer()
 
 #[tokio::test]
 async fn while_older_releases_run_only_the_first_connection_frees_packet_ids() {
-    let (node, _) = Node::restricted(crate::command::FREEING_FORMAT - 1);
+    let (node, _) = Node::restricted(command::FREEING_FORMAT - 1);
     import(&node, true).await;
     let (version, unfreed) = connect(&node, START.0).await;
     assert_eq!(unfreed, 9..9 + PACKET_IDS);
