@@ -93,7 +93,8 @@ pub(super) struct Outline {
 impl Outline {
     /// `queued_bytes` is the size of the tenant's queues in this range.
     pub(super) fn of(state: &StreamState, queued_bytes: u64) -> Self {
-        let blocked = state.groups.iter().filter_map(|(name, group)| group.blocker().map(|at| (name.clone(), at)));
+        let blocked =
+            state.groups.iter().filter_map(|(name, group)| group.blocker(&state.logs).map(|at| (name.clone(), at)));
         let view = StreamView {
             stream: state.stream.clone(),
             partitions: state.logs.len() as u8,

@@ -4,6 +4,7 @@
 //! partition until it releases it or leaves, so two workers never read one partition with the right to move its
 //! position.
 
+use super::log::Log;
 use crate::schema::KeyKind;
 use crate::schema::stream::{Failures, Position, group_key};
 use base_kv_api::KvSpace;
@@ -118,9 +119,12 @@ impl GroupState {
         removed
     }
 
-    /// Returns the message that blocks the group, if there is one.
-    pub(super) fn blocker(&self) -> Option<Blocker> {
-        let blocked = self.positions.iter().filter(|(_, position)| position.failures.block());
+    /// Returns the message that blocks the group, if there is one. A removed message blocks nothing: the position
+    /// passes it when its holder acknowledges it or leaves.
+    pub(super) fn blocker(&self, logs: &BTreeMap<u8, Log>) -> Option<Blocker> {
+        let is_stored = |partition: u8, offset: u64| logs.get(&partition).is_some_and(|log| log.bounds.first <= offset);
+        let blocked =
+            self.positions.iter().filter(|(partition, at)| at.failures.block() && is_stored(**partition, at.offset));
         blocked.map(|(&partition, at)| Blocker { failures: at.failures.count, partition, offset: at.offset }).max()
     }
 

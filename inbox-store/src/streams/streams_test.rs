@@ -275,6 +275,27 @@ async fn a_message_at_which_two_workers_fail_blocks_its_group_until_it_alone_is_
 }
 
 #[tokio::test]
+async fn a_removed_message_neither_blocks_its_group_nor_hides_one_that_does() {
+    let node = node().await;
+    let streams = node.store.streams();
+    join(streams, 1).await;
+    for partition in [2, 1] {
+        write(&node.store, partition, b"bad").await;
+        let cursor = Cursor { offset: Some(0), ..take(streams, 1, partition).await.1 };
+        let report = Report { failure: Some(Failure { partition, offset: 0, has_stalled: true }), ..Report::default() };
+        let progress = [Progress { cursor, releases: false }];
+        streams.report(&stream(), (&group(), worker(1)), (&progress, &report), false).await.unwrap();
+        node.pass(Duration::from_secs(40));
+    }
+    // The worker keeps both partitions, while one message after the other reaches the age limit.
+    for expected in [Some(2), Some(1), None] {
+        streams.trim(&Catalog::default()).await.unwrap();
+        assert_eq!(view(&node).await.details.blockers.get(&group()).map(|blocker| blocker.partition), expected);
+        node.pass(Duration::from_secs(40));
+    }
+}
+
+#[tokio::test]
 async fn a_message_that_a_worker_skips_counts_once_when_the_position_passes_it() {
     let node = node().await;
     let streams = node.store.streams();
