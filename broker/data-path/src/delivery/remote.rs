@@ -22,6 +22,7 @@ use super::batch::{BatchMessage, BatchReader, BatchTarget, NodeBatch};
 use super::latest_connections::{LatestConnections, PublisherConnection};
 use super::ordered::OrderKey;
 use crate::delivery::node::Node;
+use crate::delivery::routing::Denials;
 use crate::records::counters;
 use arc_swap::ArcSwap;
 use base_rpc::{Lane, Mesh, Service};
@@ -229,7 +230,12 @@ fn redirect(node: &Arc<Node>, to: NodeId, body: &Bytes, missed: Option<Bytes>, m
         match target {
             BatchTarget::Group(shared) if tried.len() < TRIES => {
                 let message = Arc::new(message);
-                if !node.deliver_to_group(&tenant, &shared, &message, &tried) {
+                if node.deliver_to_group(&tenant, &shared, &message, &tried) {
+                    continue;
+                }
+                if missed.is_some() && !Denials::of(&message).is_empty() {
+                    node.metrics.node().dropped.inc(counters::NOT_AUTHORIZED);
+                } else {
                     lost += 1;
                 }
             }

@@ -2,11 +2,13 @@
 //! sessions and streams.
 
 mod chosen;
+mod denials;
 mod groups;
 mod redistribute;
 mod send;
 mod shares;
 
+pub(crate) use denials::{Denials, publisher_of};
 pub(crate) use groups::Picked;
 pub(crate) use redistribute::{Filters, Member, pass_on, pass_on_denied};
 pub(crate) use shares::Shares;

@@ -349,6 +349,121 @@ async fn a_denied_job_reaches_a_member_that_connects_while_the_job_waits_at_anot
     assert_eq!(allowed.payload().await, "jobs/x");
 }
 
+/// Connects a persistent member of a shared subscription, and disconnects it again.
+async fn join_and_leave(cluster: &Cluster, who: Login, id: &'static str, filter: &'static str, qos: QoS) {
+    cluster.connect(0, login(who, persistent(Version::V5, id))).await.subscribe(filter, qos).await;
+    until_offline(cluster, id).await;
+}
+
+async fn until_offline(cluster: &Cluster, id: &'static str) {
+    let (node, client) = (&cluster.members[0].node, ClientId::new(id).unwrap());
+    until("the member is offline", || !node.is_connected(&TenantId::default(), &client)).await;
+}
+
+/// Connects a member that is denied `jobs/x`, until it has read its queue. No other member may be connected.
+async fn deny_and_leave(cluster: &Cluster, publisher: &mut Device, id: &'static str) {
+    let mut member = cluster.connect(0, login(DENIED_A_JOB, persistent(Version::V5, id))).await;
+    publisher.publish(publish("jobs/marker", "marker", QoS::AtLeastOnce, 1)).await;
+    assert_eq!(member.payload().await, "marker");
+    // The answer shows that the node has read the acknowledgement.
+    member.subscribe("other", QoS::AtLeastOnce).await;
+    member.send(Packet::Disconnect(Default::default())).await;
+    member.closed().await;
+    until_offline(cluster, id).await;
+}
+
+/// Leaves a job that the member `a` was denied in the queue of `b`. Both are offline. Returns the publisher.
+async fn pass_job_from_a_to_b(cluster: &Cluster) -> Device {
+    let mut publisher = cluster.connect(0, login(BOSS, clean(Version::V5, "publisher"))).await;
+    join_and_leave(cluster, DENIED_A_JOB, "a", "$share/group/jobs/#", QoS::AtLeastOnce).await;
+    publisher.publish(publish("jobs/x", "job", QoS::AtLeastOnce, 1)).await;
+    join_and_leave(cluster, DENIED_A_JOB, "b", "$share/group/jobs/#", QoS::AtLeastOnce).await;
+    deny_and_leave(cluster, &mut publisher, "a").await;
+    publisher
+}
+
+#[tokio::test]
+async fn a_denied_job_does_not_return_to_a_member_that_was_denied_it() {
+    let cluster = start_with_tokens(1, Division::Whole).await;
+    let mut publisher = pass_job_from_a_to_b(&cluster).await;
+    join_and_leave(&cluster, ANN_WITH_TOKEN, "c", "$share/group/jobs/#", QoS::AtLeastOnce).await;
+    deny_and_leave(&cluster, &mut publisher, "b").await;
+    let mut allowed = cluster.connect(0, login(ANN_WITH_TOKEN, persistent(Version::V5, "c"))).await;
+    assert_eq!(allowed.payload().await, "job");
+}
+
+#[tokio::test]
+async fn a_job_is_dropped_when_every_member_was_denied_it_although_they_are_never_connected_together() {
+    let cluster = start_with_tokens(1, Division::Whole).await;
+    let mut publisher = pass_job_from_a_to_b(&cluster).await;
+    let dropped = || cluster.members[0].node.metrics.node().dropped.get(counters::NOT_AUTHORIZED);
+    assert_eq!(dropped(), 0);
+    deny_and_leave(&cluster, &mut publisher, "b").await;
+    until("the job is dropped", || dropped() == 1).await;
+}
+
+#[tokio::test]
+async fn a_member_with_new_rules_gets_a_job_that_it_was_denied_when_the_last_other_member_leaves() {
+    let cluster = start_with_tokens(1, Division::Whole).await;
+    pass_job_from_a_to_b(&cluster).await;
+    let mut allowed = cluster.connect(0, login(ANN_WITH_TOKEN, persistent(Version::V5, "a"))).await;
+    cluster.connect(0, login(DENIED_A_JOB, clean(Version::V5, "b"))).await;
+    assert_eq!(allowed.payload().await, "job");
+}
+
+#[tokio::test]
+async fn a_job_that_members_of_two_nodes_are_denied_counts_as_not_authorized() {
+    let cluster = start_with_tokens(2, Division::Whole).await;
+    join_and_leave(&cluster, DENIED_A_JOB, "a", "$share/group/jobs/#", QoS::AtLeastOnce).await;
+    let mut live = cluster.connect(1, login(DENIED_A_JOB, clean(Version::V5, "b"))).await;
+    let mut publisher = cluster.connect(0, login(BOSS, clean(Version::V5, "publisher"))).await;
+    publisher.publish(publish("jobs/x", "job", QoS::AtLeastOnce, 1)).await;
+    live.subscribe("$share/group/jobs/#", QoS::AtLeastOnce).await;
+    let _stored = cluster.connect(0, login(DENIED_A_JOB, persistent(Version::V5, "a"))).await;
+    let dropped = || cluster.members[0].node.metrics.node().dropped.get(counters::NOT_AUTHORIZED);
+    until("the job is dropped", || dropped() == 1).await;
+}
+
+#[tokio::test]
+async fn a_denied_job_of_an_ordered_group_goes_to_the_member_that_now_serves_its_publisher() {
+    const FILTER: &str = "$oshare/group/jobs/#";
+    const PUBLISHERS: [&str; 8] = ["p1", "p2", "p3", "p4", "p5", "p6", "p7", "p8"];
+    let cluster = start_with_tokens(1, Division::Whole).await;
+    let publish_all = async |topic: &'static str| {
+        for id in PUBLISHERS {
+            let mut publisher = cluster.connect(0, login(BOSS, clean(Version::V5, id))).await;
+            publisher.publish(publish(topic, id, QoS::AtLeastOnce, 1)).await;
+        }
+    };
+    join_and_leave(&cluster, DENIED_A_JOB, "denied", FILTER, QoS::AtLeastOnce).await;
+    publish_all("jobs/x").await;
+    join_and_leave(&cluster, ANN_WITH_TOKEN, "zero", FILTER, QoS::AtMostOnce).await;
+    let mut members = Vec::new();
+    for id in ["a", "b"] {
+        let mut member = cluster.connect(0, login(ANN_WITH_TOKEN, persistent(Version::V5, id))).await;
+        member.subscribe_all([FILTER, "end"], QoS::AtLeastOnce).await;
+        members.push(member);
+    }
+    let mut denied = cluster.connect(0, login(DENIED_A_JOB, persistent(Version::V5, "denied"))).await;
+    denied.subscribe("end", QoS::AtLeastOnce).await;
+    let mut publisher = cluster.connect(0, login(BOSS, clean(Version::V5, "publisher"))).await;
+    publisher.publish(publish("end", "end", QoS::AtLeastOnce, 1)).await;
+    assert_eq!(denied.payload().await, "end");
+    denied.unsubscribe(FILTER).await;
+    cluster.connect(0, login(ANN_WITH_TOKEN, persistent(Version::V5, "zero"))).await.unsubscribe(FILTER).await;
+    publish_all("jobs/y").await;
+    publisher.publish(publish("end", "last", QoS::AtLeastOnce, 1)).await;
+    for member in &mut members {
+        let mut got = Vec::new();
+        while got.last().is_none_or(|payload: &String| payload != "last") {
+            got.push(member.payload().await);
+        }
+        for id in PUBLISHERS {
+            assert_ne!(got.iter().filter(|payload| *payload == id).count(), 1, "{id} in {got:?}");
+        }
+    }
+}
+
 #[tokio::test]
 async fn a_session_is_filtered_by_the_rules_of_its_latest_login() {
     let cluster = start_with_tokens(1, Division::Whole).await;

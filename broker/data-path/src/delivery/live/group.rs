@@ -2,6 +2,7 @@
 
 use super::table::Subscriber;
 use super::{SessionRef, Target};
+use crate::delivery::routing::publisher_of;
 use base_types::{Message, QoS, SharedFilter, SharedMode, TenantId};
 use mqtt_auth::{Access, Permissions, Principal};
 use parking_lot::Mutex;
@@ -75,7 +76,7 @@ impl Group {
             }
             SharedMode::Ordered => {
                 // Rendezvous hashing: if a member leaves, only the publishers that it served get a new member.
-                let score = |member: &&Member| hasher.hash_one((message.publisher.as_ref(), member.subscriber.session));
+                let score = |member: &&Member| hasher.hash_one((publisher_of(message), member.subscriber.session));
                 self.members.iter().filter(may_receive).max_by_key(score)
             }
         };

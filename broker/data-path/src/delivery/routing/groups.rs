@@ -5,7 +5,7 @@ use crate::delivery::batch::BatchTarget;
 use crate::delivery::live::{LiveTable, Target};
 use crate::delivery::node::Node;
 use crate::delivery::routing::chosen::insert_for;
-use crate::delivery::routing::redistribute::is_passed_on;
+use crate::delivery::routing::denials::{Denials, publisher_of};
 use crate::delivery::routing::to_receiver;
 use crate::records::counters;
 use base_types::{ClientId, ClientKey, Message, NodeId, NodeRun, QoS, SharedFilter, SharedMode, TenantId};
@@ -54,11 +54,11 @@ impl Node {
         let pick_banned = || {
             let allowed =
                 group.inboxes.iter().filter(|it| self.may_receive(tenant, &it.client, it.incarnation, &message.topic));
-            self.pick_ordered(allowed, message.publisher.as_ref(), &[], || None)
+            self.pick_ordered(allowed, publisher_of(message), &[], || None)
         };
         if shared.mode == SharedMode::Ordered {
             let inboxes = group.inboxes.iter().filter(may_receive);
-            return self.pick_ordered(inboxes, message.publisher.as_ref(), &nodes, pick_live).or_else(pick_banned);
+            return self.pick_ordered(inboxes, publisher_of(message), &nodes, pick_live).or_else(pick_banned);
         }
         let connected = |m: &&InboxMatch| self.is_connected(tenant, &m.client);
         let (online, away): (SmallVec<[&InboxMatch; 8]>, SmallVec<[&InboxMatch; 8]>) =
@@ -93,7 +93,7 @@ impl Node {
     fn pick_ordered<'a>(
         &self,
         inboxes: impl Iterator<Item = &'a InboxMatch>,
-        publisher: Option<&ClientId>,
+        publisher: Option<&str>,
         nodes: &[NodeRun],
         pick_live: impl FnOnce() -> Option<Picked>,
     ) -> Option<Picked> {
@@ -145,67 +145,35 @@ impl Node {
         message: &Message,
         tried: &[NodeId],
     ) -> Option<Picked> {
+        let denials = Denials::of(message);
+        let picked = self.pick_except(tenant, shared, message, tried, &denials);
+        if picked.is_some() || denials.is_empty() || !tried.is_empty() {
+            return picked;
+        }
+        // The member that had the message is gone, and those that were denied it earlier may have new rules by now.
+        self.pick_except(tenant, shared, message, tried, &Denials::default())
+    }
+
+    /// Like [`Self::pick`], without the sessions in `denials` and those that can't queue the message.
+    pub(super) fn pick_except(
+        &self,
+        tenant: &TenantId,
+        shared: &SharedFilter,
+        message: &Message,
+        tried: &[NodeId],
+        denials: &Denials,
+    ) -> Option<Picked> {
         let mut matches = Matches::default();
         self.dist.matches(tenant, &message.topic, &mut matches);
         let group = matches.groups.iter().find(|group| *group.filter == *shared)?;
-        // The routes of an ended session remain for a moment.
-        let may_live = |it: &&InboxMatch| {
+        let is_candidate = |it: &&InboxMatch| {
+            // The routes of an ended session remain for a moment.
             self.inbox.may_live(&ClientKey { tenant: tenant.clone(), client: it.client.clone() }, it.incarnation)
+                && (it.options.qos > QoS::AtMostOnce || self.is_connected(tenant, &it.client))
+                && !denials.contains(&it.client, it.incarnation)
         };
-        let group = GroupMatch { inboxes: group.inboxes.iter().filter(may_live).cloned().collect(), ..group.clone() };
-        // Another node has returned a denied message. From now on it only moves to higher ids, so it must skip none.
-        if !tried.is_empty() && is_passed_on(message) {
-            let clean = self.pick_clean(tenant, &group, message, tried);
-            return clean.or_else(|| self.pick_lowest(tenant, &group, message, |_| true));
-        }
-        self.pick(tenant, &group, message, &self.live_read(), tried)
-    }
-
-    /// Chooses the next member for a message that the session `denied` may not receive. After the first denial, that
-    /// is a clean session or the lowest client id, and later only a higher id. Disconnected sessions come last.
-    pub(super) fn pick_after_denial(
-        &self,
-        denied: &ClientKey,
-        shared: &SharedFilter,
-        message: &Message,
-        is_first: bool,
-    ) -> Option<Picked> {
-        let (tenant, mut matches) = (&denied.tenant, Matches::default());
-        self.dist.matches(tenant, &message.topic, &mut matches);
-        let group = matches.groups.iter().find(|group| *group.filter == *shared)?;
-        if is_first && let Some(picked) = self.pick_clean(tenant, group, message, &[]) {
-            return Some(picked);
-        }
-        self.pick_lowest(tenant, group, message, |id| {
-            *id != denied.client && (is_first || *id > denied.client || !self.is_connected(tenant, id))
-        })
-    }
-
-    /// Like [`Self::pick`], among the members without a persistent session.
-    fn pick_clean(&self, tenant: &TenantId, group: &GroupMatch, message: &Message, tried: &[NodeId]) -> Option<Picked> {
-        let clean = GroupMatch { inboxes: Vec::new().into(), ..group.clone() };
-        self.pick(tenant, &clean, message, &self.live_read(), tried)
-    }
-
-    /// Chooses the persistent session with the lowest client id that `is_due`. Disconnected sessions come later, and
-    /// banned ones last.
-    fn pick_lowest(
-        &self,
-        tenant: &TenantId,
-        group: &GroupMatch,
-        message: &Message,
-        is_due: impl Fn(&ClientId) -> bool,
-    ) -> Option<Picked> {
-        let candidates = group.inboxes.iter().filter(|member| {
-            member.options.qos > QoS::AtMostOnce
-                && is_due(&member.client)
-                && self.may_receive(tenant, &member.client, member.incarnation, &message.topic)
-        });
-        let rank = |member: &&InboxMatch| {
-            let is_banned = self.is_session_banned(tenant, &member.client, member.incarnation);
-            (is_banned, !self.is_connected(tenant, &member.client), member.client.clone())
-        };
-        candidates.min_by_key(rank).cloned().map(Picked::Inbox)
+        let inboxes = group.inboxes.iter().filter(is_candidate).cloned().collect();
+        self.pick(tenant, &GroupMatch { inboxes, ..group.clone() }, message, &self.live_read(), tried)
     }
 
     /// Sends a message to another member of a shared subscription, because it could not be delivered to the member

@@ -7,10 +7,9 @@
 
 use crate::delivery::node::Node;
 use crate::delivery::routing::Picked;
+use crate::delivery::routing::denials::{Denials, with_denial};
 use crate::records::counters;
-use base_types::{
-    ClientId, ClientKey, Message, QoS, SharedFilter, SubscriptionFilter, TenantId, TopicFilter, TopicName,
-};
+use base_types::{ClientKey, QoS, SharedFilter, SubscriptionFilter, TenantId, TopicFilter, TopicName};
 use bytestring::ByteString;
 use inbox_api::{Entry, Groups, InboxError, InboxReceiver, Insert, InsertOutcome, Origin, copy_number};
 use std::collections::HashSet;
@@ -19,16 +18,6 @@ use std::sync::Arc;
 /// Maximum number of further attempts to give a message to another member of a shared subscription, if the session of
 /// the chosen member no longer exists.
 pub(super) const TRIES: usize = 8;
-/// Publisher that marks a message as passed on by [`pass_on_denied`]. Shared subscriptions have no No Local option, so
-/// they don't need the real one.
-const PASSED_ON: &str = "$passed-on";
-/// Like [`PASSED_ON`], for a message that visits the members a second time.
-const PASSED_ON_AGAIN: &str = "$passed-on-again";
-
-/// Returns whether a member of a shared subscription has already been denied a message.
-pub(super) fn is_passed_on(message: &Message) -> bool {
-    message.publisher.as_ref().is_some_and(|publisher| matches!(publisher.as_str(), PASSED_ON | PASSED_ON_AGAIN))
-}
 
 /// Topic filters of a session.
 #[derive(Debug)]
@@ -107,10 +96,6 @@ pub(crate) fn pass_on(node: &Arc<Node>, tenant: &TenantId, filters: &Filters, en
 
 /// Like [`pass_on`], for a queued message that the client of a persistent session may not receive. Messages below the
 /// number `sent_upto` may have been sent before.
-///
-/// Only the connection knows the rules of a client with a JWT, so routing could choose such members forever. The
-/// message therefore visits them in the order of their client ids. It does so twice, because a member may connect
-/// after the message has passed it by.
 pub(crate) fn pass_on_denied(
     node: &Arc<Node>,
     id: &ClientKey,
@@ -121,17 +106,13 @@ pub(crate) fn pass_on_denied(
 ) -> u64 {
     let (tenant, message) = (&id.tenant, &entry.message);
     for_each_group(node, tenant, filters, entry, sent_upto, |group, _| {
+        // Routing leaves out a member whose rules it knows, for as long as they deny the message.
         if !node.may_receive(tenant, &id.client, incarnation, &message.topic) {
             return node.deliver_to_group(tenant, &group, message, &[]);
         }
-        let next = node.pick_after_denial(id, &group, message, !is_passed_on(message));
-        let (picked, mark) = match (next, message.publisher.as_ref().map(ClientId::as_str)) {
-            (None, Some(PASSED_ON)) => (node.pick_after_denial(id, &group, message, true), PASSED_ON_AGAIN),
-            (next, Some(PASSED_ON_AGAIN)) => (next, PASSED_ON_AGAIN),
-            (next, _) => (next, PASSED_ON),
-        };
-        let marked = Arc::new(Message { publisher: ClientId::new(mark).ok(), ..Message::clone(message) });
-        node.deliver_to_member(picked, tenant, &group, &marked, &[])
+        let Some(message) = with_denial(message, &id.client, incarnation) else { return false };
+        let picked = node.pick_except(tenant, &group, &message, &[], &Denials::of(&message));
+        node.deliver_to_member(picked, tenant, &group, &Arc::new(message), &[])
     })
 }
 
