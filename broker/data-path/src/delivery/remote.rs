@@ -48,7 +48,7 @@ const DEADLINE: Duration = Duration::from_secs(5);
 const UNCONFIRMED_HIGH: usize = 16 << 20;
 /// Size in bytes at which a shard sends a batch at once.
 pub(crate) const NODE_BATCH_BYTES: usize = 1 << 20;
-/// Maximum number of nodes to which a message for a shared subscription is sent until one of them has a subscriber.
+/// Number of nodes to which a message for a shared subscription is sent before a missing answer drops it.
 const TRIES: usize = 4;
 
 /// Other nodes of the cluster, with which this node exchanges messages for clients.
@@ -228,7 +228,8 @@ fn redirect(node: &Arc<Node>, to: NodeId, body: &Bytes, missed: Option<Bytes>, m
             continue;
         }
         match target {
-            BatchTarget::Group(shared) if tried.len() < TRIES => {
+            // A node that has answered did not deliver the message, so the next attempt can't duplicate it.
+            BatchTarget::Group(shared) if missed.is_some() || tried.len() < TRIES => {
                 let message = Arc::new(message);
                 if node.deliver_to_group(&tenant, &shared, &message, &tried) {
                     continue;

@@ -465,6 +465,23 @@ async fn a_denied_job_of_an_ordered_group_goes_to_the_member_that_now_serves_its
 }
 
 #[tokio::test]
+async fn a_job_that_four_nodes_return_reaches_the_authorized_member() {
+    let cluster = start_with_tokens(5, Division::Whole).await;
+    join_and_leave(&cluster, ANN_WITH_TOKEN, "a", "$share/group/jobs/#", QoS::AtLeastOnce).await;
+    let mut denied = Vec::new();
+    for (node, id) in [(1, "b"), (2, "c"), (3, "d"), (4, "e")] {
+        let mut member = cluster.connect(node, login(DENIED_A_JOB, clean(Version::V5, id))).await;
+        member.subscribe("$share/group/jobs/#", QoS::AtLeastOnce).await;
+        denied.push(member);
+    }
+    let mut publisher = cluster.connect(0, login(BOSS, clean(Version::V5, "publisher"))).await;
+    publisher.publish(publish("jobs/x", "job", QoS::AtLeastOnce, 1)).await;
+    until("the job is queued", || cluster.members[0].node.inbox.stats().queued_messages == 1).await;
+    let mut allowed = cluster.connect(0, login(ANN_WITH_TOKEN, persistent(Version::V5, "a"))).await;
+    assert_eq!(allowed.payload().await, "job");
+}
+
+#[tokio::test]
 async fn a_session_is_filtered_by_the_rules_of_its_latest_login() {
     let cluster = start_with_tokens(1, Division::Whole).await;
     let mut publisher = cluster.connect(0, login(BOSS, clean(Version::V5, "publisher"))).await;
