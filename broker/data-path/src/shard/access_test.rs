@@ -482,6 +482,34 @@ async fn a_job_that_four_nodes_return_reaches_the_authorized_member() {
 }
 
 #[tokio::test]
+async fn a_member_that_is_allowed_again_does_not_get_a_job_that_it_has_passed_on() {
+    const EVERYTHING: &str = "rules: [{allow: all, topics: '#'}]";
+    let cluster = Cluster::start(1).await;
+    let inboxes = &cluster.members[0].to_inboxes;
+    set_rules(&cluster, EVERYTHING);
+    let mut member = cluster.connect(0, persistent(Version::V5, "flipping")).await;
+    member.subscribe_all(["$share/group/jobs/#", "own"], QoS::AtLeastOnce).await;
+    let mut other = cluster.connect(0, clean(Version::V5, "other")).await;
+    let mut publisher = cluster.connect(0, clean(Version::V5, "publisher")).await;
+    // After its first message, the session needs no commit to send the next ones.
+    publisher.publish(publish("own", "first", QoS::AtLeastOnce, 1)).await;
+    member.unacknowledged().await;
+    inboxes.doom("urgent", Fate::Late);
+    publisher.send(Packet::Publish(publish("jobs/x", "urgent", QoS::AtLeastOnce, 2))).await;
+    until("the member is chosen", || inboxes.has_come()).await;
+    other.subscribe("$share/group/jobs/#", QoS::AtLeastOnce).await;
+    set_rules(&cluster, "rules: [{deny: subscribe, clients: flipping, topics: jobs/x}, {allow: all, topics: '#'}]");
+    inboxes.doom("", Fate::Refused);
+    inboxes.release().await;
+    publisher.answer().await;
+    assert_eq!(other.payload().await, "urgent");
+    until("the removal has failed", || inboxes.has_come()).await;
+    set_rules(&cluster, EVERYTHING);
+    publisher.publish(publish("own", "last", QoS::AtLeastOnce, 3)).await;
+    assert_eq!(member.payload().await, "last");
+}
+
+#[tokio::test]
 async fn a_session_is_filtered_by_the_rules_of_its_latest_login() {
     let cluster = start_with_tokens(1, Division::Whole).await;
     let mut publisher = cluster.connect(0, login(BOSS, clean(Version::V5, "publisher"))).await;

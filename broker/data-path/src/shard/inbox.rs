@@ -155,9 +155,14 @@ impl Shard {
         let unread = latest.record_read(last);
         let (mut unwanted, mut denied) = (Vec::new(), Vec::new());
         entries.retain_mut(|entry| {
+            // Only an unwanted message is read again, until its removal is committed. Another member may have it by
+            // now, so it stays unwanted even if the rules have changed.
+            if entry.seq < unread {
+                unwanted.push(entry.seq);
+                return false;
+            }
             let is_allowed = permissions.may_receive(&entry.message.topic);
-            // A denied message is read again and again until its removal is committed.
-            if !is_allowed && entry.seq >= unread {
+            if !is_allowed {
                 denied.push(entry.clone());
                 let (wall, topic) = (self.node.clock.wall(), &entry.message.topic);
                 self.trace_denied(wall, &id.tenant, Some(&id.client), Some(topic), "delivery");
