@@ -64,6 +64,8 @@ mod order_test;
 mod outbox;
 mod outcome;
 mod pace;
+#[cfg(test)]
+mod partition_test;
 mod pings;
 mod publish;
 mod quotas;

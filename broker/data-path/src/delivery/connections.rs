@@ -13,6 +13,10 @@
 //!
 //! After a partition, two nodes may have a connection of the same client. So a node that joins or returns, or that did
 //! not confirm an announcement, gets the complete list of connections from each other node.
+//!
+//! A connection that has come and gone meanwhile matters too: its number makes the messages of an older connection
+//! count as late. Unless their sessions are stored, nothing else tells the older one. So the complete list is followed
+//! by the connections that the node has accepted last, whether or not they have ended ([`List::Accepted`]).
 
 use crate::delivery::live::SessionRef;
 use crate::delivery::mailbox::ShardCommand;
@@ -27,7 +31,7 @@ use futures_util::future::join_all;
 use inbox_api::WillFate;
 use mqtt_codec::ReasonCode;
 use parking_lot::Mutex;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
@@ -37,7 +41,8 @@ use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 use tracing::debug;
 
-const FORMAT: u8 = 1;
+/// Maximum number of connections in [`List::Accepted`].
+const ACCEPTED_MAX: usize = 32 * 1024;
 /// Maximum number of clients' connections in one announcement to another node.
 const PER_CALL: usize = 1024;
 /// Maximum number of clients' connections that wait to be announced to other nodes. If there are more, all other nodes
@@ -63,6 +68,15 @@ pub(crate) struct ClientConnection {
     pub(crate) stamp: ConnectionNumber,
 }
 
+/// Kind of a list of connections, and its first byte on the wire.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum List {
+    /// Connections that are open.
+    Open = 1,
+    /// Connections without a stored session that got their CONNACK. They may have ended. Release 0.3.0 refuses this list.
+    Accepted = 2,
+}
+
 /// Announces to the other nodes which clients are connected to this node. Ends a connection to this node if a
 /// connection to another node with the same client id stays instead ([`stays`]).
 pub struct ClientConnections {
@@ -71,6 +85,8 @@ pub struct ClientConnections {
     newest: AtomicU64,
     queue: Mutex<Queue>,
     queued: Notify,
+    /// Connections for [`List::Accepted`], the oldest first.
+    accepted: Mutex<VecDeque<ClientConnection>>,
     /// Nodes in other regions, which are too far away for CONNACK to wait for them.
     distant: Mutex<BTreeSet<NodeId>>,
     node: OnceLock<Weak<Node>>,
@@ -115,6 +131,7 @@ impl ClientConnections {
             newest: AtomicU64::new(0),
             queue: Mutex::default(),
             queued: Notify::new(),
+            accepted: Mutex::default(),
             distant: Mutex::default(),
             node: OnceLock::new(),
         });
@@ -147,6 +164,17 @@ impl ClientConnections {
         drop(queue);
         self.queued.notify_one();
         announcement
+    }
+
+    /// Records that a connection without a stored session is accepted, for nodes that have missed its announcement.
+    pub(crate) fn record_accepted(&self, connection: ClientConnection) {
+        // The name may share the buffer of its CONNECT.
+        let connection = ClientConnection { user: ByteString::from(&*connection.user), ..connection };
+        let mut accepted = self.accepted.lock();
+        if accepted.len() == ACCEPTED_MAX {
+            accepted.pop_front();
+        }
+        accepted.push_back(connection);
     }
 
     /// Makes the next announcement arrive before its connection waits for it, as if that thread were preempted.
@@ -187,7 +215,7 @@ impl ClientConnections {
             }
             let Queue { connections, all_to, all_to_all, announcement } = std::mem::take(&mut *self.queue.lock());
             // The announcement has arrived when the last task has dropped its guard.
-            let (bodies, in_flight) = (encode_all(&connections), Arc::new(announcement.0.drop_guard()));
+            let (bodies, in_flight) = (encode_all(List::Open, &connections), Arc::new(announcement.0.drop_guard()));
             let (peers, now) = (node.other_nodes.peers(), Instant::now());
             // A dead node gets the complete list of connections when it returns.
             missed.retain(|peer, _| peers.contains(peer));
@@ -228,6 +256,9 @@ impl ClientConnections {
             if own.stamp < other.stamp && node.is_renamed_user(&own.id.tenant, &own.user, &other.user) {
                 releases.push(end(node, session, false));
             } else if stays(ours, theirs) {
+                if own.stamp < other.stamp {
+                    command(node, session, ShardCommand::Outlived(session, other.stamp.0));
+                }
                 self.tell(own);
             } else {
                 // A connection without a user name can belong to the same client as one with a user name.
@@ -236,6 +267,22 @@ impl ClientConnections {
             }
         }
         releases
+    }
+
+    /// Compares the connections to this node with newer ones that node `from` has accepted. These may have ended, so an
+    /// older one decides nothing, and none gets an answer.
+    fn compare_accepted(&self, node: &Node, from: NodeId, connections: Vec<ClientConnection>) {
+        for other in connections {
+            self.newest.fetch_max(other.stamp.0, Ordering::AcqRel);
+            let older = node.registry.find_claim(&other.id).filter(|(_, own)| own.stamp < other.stamp);
+            let Some((session, own)) = older else { continue };
+            let (ours, theirs) = ((own.stamp, node.run.node, &own.user), (other.stamp, from, &other.user));
+            if stays(ours, theirs) && !node.is_renamed_user(&own.id.tenant, &own.user, &other.user) {
+                command(node, session, ShardCommand::Outlived(session, other.stamp.0));
+            } else {
+                command(node, session, ShardCommand::Replaced(session));
+            }
+        }
     }
 }
 
@@ -260,18 +307,16 @@ fn stays(own: (ConnectionNumber, NodeId, &ByteString), other: (ConnectionNumber,
 /// another user.
 fn end(node: &Node, session: SessionRef, is_stranger: bool) -> oneshot::Receiver<()> {
     let (done, released) = oneshot::channel();
-    if let Some(shard) = node.shards.get(usize::from(session.shard)) {
-        shard.send(ShardCommand::Kick {
-            session,
-            reason: match is_stranger {
-                true => ReasonCode::ClientIdentifierNotValid,
-                false => ReasonCode::SessionTakenOver,
-            },
-            will: WillFate::Publish,
-            done: Some(done),
-        });
-    }
+    let reason = if is_stranger { ReasonCode::ClientIdentifierNotValid } else { ReasonCode::SessionTakenOver };
+    command(node, session, ShardCommand::Kick { session, reason, will: WillFate::Publish, done: Some(done) });
     released
+}
+
+/// Sends a command to the shard that serves a connection.
+fn command(node: &Node, session: SessionRef, command: ShardCommand) {
+    if let Some(shard) = node.shards.get(usize::from(session.shard)) {
+        shard.send(command);
+    }
 }
 
 /// Sends encoded lists of connections to another node. Returns that node, and whether it has received all lists.
@@ -298,19 +343,21 @@ async fn send(mesh: Arc<dyn Mesh>, to: NodeId, bodies: Arc<[Bytes]>) -> (NodeId,
 /// Sends the complete list of connections to another node.
 async fn send_all(mesh: Arc<dyn Mesh>, node: Arc<Node>, to: NodeId) -> (NodeId, bool) {
     // An empty list goes first, because listing all connections would be wasted work if the node can't be reached.
-    match send(Arc::clone(&mesh), to, Arc::new([encode(&[])])).await {
-        (_, true) => send(mesh, to, encode_all(&node.registry.claims())).await,
-        missed => missed,
+    if !send(Arc::clone(&mesh), to, Arc::new([encode(List::Open, &[])])).await.1 {
+        return (to, false);
     }
+    let open = encode_all(List::Open, &node.registry.claims());
+    let accepted = encode_all(List::Accepted, node.client_connections.accepted.lock().make_contiguous());
+    send(mesh, to, open.iter().chain(accepted.iter()).cloned().collect()).await
 }
 
-fn encode_all(connections: &[ClientConnection]) -> Arc<[Bytes]> {
-    connections.chunks(PER_CALL).map(encode).collect()
+fn encode_all(list: List, connections: &[ClientConnection]) -> Arc<[Bytes]> {
+    connections.chunks(PER_CALL).map(|part| encode(list, part)).collect()
 }
 
-fn encode(connections: &[ClientConnection]) -> Bytes {
+fn encode(list: List, connections: &[ClientConnection]) -> Bytes {
     let mut out = BytesMut::with_capacity(1 + connections.len() * 48);
-    out.put_u8(FORMAT);
+    out.put_u8(list as u8);
     for connection in connections {
         put_prefixed(&mut out, connection.id.tenant.as_str().as_bytes());
         put_prefixed(&mut out, connection.id.client.as_str().as_bytes());
@@ -320,12 +367,11 @@ fn encode(connections: &[ClientConnection]) -> Bytes {
     out.freeze()
 }
 
-fn decode(body: Bytes) -> Result<Vec<ClientConnection>, WireError> {
+fn decode(body: Bytes) -> Result<(List, Vec<ClientConnection>), WireError> {
     let mut r = Reader::new(body);
-    match r.u8()? {
-        FORMAT => {}
-        other => return Err(WireError::UnknownFormat(other)),
-    }
+    let first = r.u8()?;
+    let list = [List::Open, List::Accepted].into_iter().find(|list| *list as u8 == first);
+    let list = list.ok_or(WireError::UnknownFormat(first))?;
     let mut connections = Vec::new();
     while !r.is_empty() {
         let tenant = TenantId::new(r.text("tenant")?).map_err(|_| WireError::Text("tenant"))?;
@@ -337,7 +383,7 @@ fn decode(body: Bytes) -> Result<Vec<ClientConnection>, WireError> {
             stamp: ConnectionNumber(r.varint()?),
         });
     }
-    Ok(connections)
+    Ok((list, connections))
 }
 
 /// Receives announcements of clients' connections from other nodes.
@@ -348,7 +394,11 @@ impl Handler for Receiver {
         let Some(claims) = self.0.upgrade() else { return };
         let Some(node) = claims.node.get().and_then(Weak::upgrade) else { return };
         match decode(body) {
-            Ok(connections) => {
+            Ok((List::Accepted, connections)) => {
+                claims.compare_accepted(&node, from.node, connections);
+                reply.send(Bytes::new());
+            }
+            Ok((List::Open, connections)) => {
                 let releases = claims.compare(&node, from.node, connections);
                 if releases.is_empty() {
                     return reply.send(Bytes::new());
@@ -439,9 +489,11 @@ mod tests {
             ClientConnection { id: id.clone(), user: ByteString::from_static("ann"), stamp: ConnectionNumber(7) },
             ClientConnection { id, user: ByteString::new(), stamp: ConnectionNumber(u64::MAX) },
         ];
-        let body = encode(&connections);
-        assert_eq!(decode(body.clone()), Ok(connections));
-        assert!(decode(body.slice(..body.len() - 1)).is_err());
+        for list in [List::Open, List::Accepted] {
+            let body = encode(list, &connections);
+            assert_eq!(decode(body.clone()), Ok((list, connections.clone())));
+            assert!(decode(body.slice(..body.len() - 1)).is_err());
+        }
         assert!(decode(Bytes::from_static(&[9])).is_err());
     }
 }

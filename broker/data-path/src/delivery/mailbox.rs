@@ -47,6 +47,11 @@ pub enum ShardCommand {
     /// Disconnect a client. `done` is dropped once another connection can take over the session, and this ends the wait
     /// of the caller.
     Kick { session: SessionRef, reason: ReasonCode, will: WillFate, done: Option<oneshot::Sender<()>> },
+    /// End a connection without a stored session, because its client has had a newer connection to another node.
+    Replaced(SessionRef),
+    /// A connection stays, although another user has connected with its client id and got this larger number. Without a
+    /// stored session, it publishes under that number from now on, so that its messages don't count as late.
+    Outlived(SessionRef, u64),
     /// Return the topic filters of a session.
     Filters { session: SessionRef, answer: oneshot::Sender<Vec<Box<str>>> },
     /// Subscribe on behalf of a client, or unsubscribe if there are no options. The answer is an error if the client is

@@ -55,6 +55,16 @@ pub(super) struct Attachment {
     ended_subscriptions: u32,
 }
 
+impl Attachment {
+    /// Keeps the messages of this connection from counting as older than those of the connection with this `number`.
+    pub(super) fn outlive(&mut self, number: u64) {
+        // The connections of a stored session are numbered by its store.
+        if self.order.incarnation == 0 {
+            self.order.number = self.order.number.max(number);
+        }
+    }
+}
+
 /// Result of registering the client id for a connection.
 struct Claimed {
     /// Place within the session limit, which is held until the new session is stored.
@@ -456,6 +466,10 @@ impl Shard {
                     for (filter, options) in attached.subscriptions.iter().filter(|it| it.0.stream().is_some()) {
                         self.resume_stream(conn, SubscribeEntry { filter: filter.clone(), options: *options });
                     }
+                } else if self.node.other_nodes.is_in_cluster()
+                    && let Some((_, own)) = self.node.registry.find_claim(&id).filter(|claim| claim.0 == conn.me)
+                {
+                    self.node.client_connections.record_accepted(own);
                 }
                 // If only a will is stored, no messages are queued, and the session ends with its connection.
                 if ends_with_connection && !attached.session_present {

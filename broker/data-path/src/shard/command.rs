@@ -29,6 +29,17 @@ impl Shard {
             ShardCommand::Queued(session) => self.dispatch(session, Event::Queued),
             ShardCommand::Fenced(session, version, reason) => self.end_fenced(session, version, reason),
             ShardCommand::Kick { session, reason, will, done } => self.end_session(session, reason, will, done),
+            ShardCommand::Replaced(session) => {
+                // The store decides who owns a stored session.
+                if self.find(session).is_some_and(|conn| conn.borrow().attachment.inbox.is_none()) {
+                    self.end_session(session, ReasonCode::SessionTakenOver, WillFate::Publish, None);
+                }
+            }
+            ShardCommand::Outlived(session, number) => {
+                if let Some(conn) = self.find(session) {
+                    conn.borrow_mut().attachment.outlive(number);
+                }
+            }
             ShardCommand::Filters { session, answer } => {
                 if let Some(conn) = self.find(session) {
                     // The operator may have stopped waiting.

@@ -1,0 +1,84 @@
+//! Tests of client ids that are used on both sides of a network partition.
+
+use crate::testing::{Cluster, Device, clean, publish, until};
+use async_trait::async_trait;
+use base_types::{ClientId, ClientKey, QoS, TenantId};
+use mqtt_auth::{Access, AccessConfig, Answer, ConnectInfo, Grant, Provider, UserName};
+use mqtt_codec::{Connect, Packet, ReasonCode, Version};
+use retain_store::RetainConfig;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Provider that accepts every username.
+struct AnyUser;
+
+#[async_trait]
+impl Provider for AnyUser {
+    async fn login(&self, info: &ConnectInfo) -> Answer {
+        Answer::Accept(Grant::to(UserName::new(info.username.as_deref().unwrap()).unwrap()))
+    }
+}
+
+async fn start(size: u64) -> Cluster {
+    let access = Access::open(AccessConfig::default()).unwrap().with_providers([Arc::new(AnyUser) as _]);
+    Cluster::start_with(size, RetainConfig::default(), access).await
+}
+
+fn of(user: &'static str, id: &'static str) -> Connect {
+    Connect { username: Some(user.into()), ..clean(Version::V5, id) }
+}
+
+/// Connects to the second node, publishes a message that `subscriber` gets, and leaves.
+async fn visit(cluster: &Cluster, connect: Connect, subscriber: &mut Device) {
+    let id = ClientKey { tenant: TenantId::default(), client: ClientId::new(connect.client_id.clone()).unwrap() };
+    let mut visitor = cluster.connect(1, connect).await;
+    visitor.publish(publish("t", "visit", QoS::AtLeastOnce, 1)).await;
+    assert_eq!(subscriber.payload().await, "visit");
+    drop(visitor);
+    until("the visitor has left", || cluster.members[1].node.registry.find(&id).is_none()).await;
+}
+
+async fn is_taken_over(device: &mut Device) -> bool {
+    matches!(device.answer().await, Some(Packet::Disconnect(end)) if end.reason_code == ReasonCode::SessionTakenOver)
+}
+
+#[tokio::test]
+async fn a_connection_ends_after_a_partition_in_which_its_client_came_and_went_elsewhere() {
+    let cluster = Cluster::start(2).await;
+    let mut subscriber = cluster.connect(1, clean(Version::V5, "subscriber")).await;
+    subscriber.subscribe("t", QoS::AtLeastOnce).await;
+    let mut survivor = cluster.connect(0, clean(Version::V5, "device")).await;
+    cluster.cut(0, 1);
+    visit(&cluster, clean(Version::V5, "device"), &mut subscriber).await;
+    cluster.links.heal();
+    assert!(is_taken_over(&mut survivor).await);
+
+    let mut device = cluster.connect(0, clean(Version::V5, "device")).await;
+    device.publish(publish("t", "back", QoS::AtLeastOnce, 1)).await;
+    assert_eq!(subscriber.payload().await, "back");
+}
+
+#[tokio::test]
+async fn a_stranger_who_came_and_went_during_a_partition_costs_no_connection_and_no_message() {
+    let cluster = start(2).await;
+    let mut subscriber = cluster.connect(1, of("ann", "subscriber")).await;
+    subscriber.subscribe("t", QoS::AtLeastOnce).await;
+    let mut before = cluster.connect(0, of("ann", "before")).await;
+    let mut last = cluster.connect(0, of("ann", "last")).await;
+    cluster.cut(0, 1);
+    for id in ["before", "after"] {
+        visit(&cluster, of("bob", id), &mut subscriber).await;
+    }
+    visit(&cluster, of("ann", "last"), &mut subscriber).await;
+    cluster.skip(Duration::from_secs(1));
+    let mut after = cluster.connect(0, of("ann", "after")).await;
+    cluster.links.heal();
+    assert!(is_taken_over(&mut last).await, "the first node has heard of all visits");
+    cluster.members[0].node.shards_have_delivered().await;
+
+    for (device, payload) in [(&mut before, "before"), (&mut after, "after")] {
+        let answer = device.publish(publish("t", payload, QoS::AtLeastOnce, 1)).await;
+        assert!(matches!(answer, Some(Packet::PubAck(_))), "{answer:?}");
+        assert_eq!(subscriber.payload().await, payload);
+    }
+}
