@@ -151,8 +151,9 @@ impl Shard {
         let service = principal.filter(|client| client.answers().is_some()).cloned();
         let question = service.zip(request.will.as_ref().map(|will| publishing(&will.message)));
         // A node that was cut off may have missed a new password or the removal of a user. Such a login must not even
-        // disconnect the device whose client id it uses.
-        let user = principal.filter(|it| it.is_cluster_user() && self.node.other_nodes.is_in_cluster()).cloned();
+        // disconnect the device whose client id it uses. Nor must a login that asks for the session of another user.
+        let must_wait = |client: &&Principal| client.is_cluster_user() || self.is_stranger(client, &id);
+        let user = principal.filter(|_| self.node.other_nodes.is_in_cluster()).filter(must_wait).cloned();
         if question.is_none() && user.is_none() {
             return self.take_session(conn, id, request, Ruling::Allowed, None);
         }
@@ -163,7 +164,7 @@ impl Shard {
                 None => Ruling::Allowed,
             };
             if let Some(user) = user
-                && let Err(error) = shard.confirm_login(me, Some(&user), tokio::time::Instant::now() + FRESH_WAIT).await
+                && let Err(error) = shard.confirm_before_claim(me, &user, &id).await
             {
                 return shard.finish_attach(me, id, false, Err(error));
             }
@@ -176,6 +177,46 @@ impl Shard {
             shard.take_session_later(me, id, request, will_ruling, None);
         });
         Vec::new()
+    }
+
+    /// Confirms a login. If its session seems to belong to another user, also waits until this node knows the owner.
+    async fn confirm_before_claim(
+        self: &Rc<Self>,
+        me: SessionRef,
+        client: &Principal,
+        id: &ClientKey,
+    ) -> Result<(), AttachError> {
+        let deadline = tokio::time::Instant::now() + FRESH_WAIT;
+        self.confirm_login(me, Some(client), deadline).await?;
+        if !self.is_stranger(client, id) {
+            return Ok(());
+        }
+        let caught_up = Box::pin(self.node.inbox.linearize_range(self.node.inbox.number_of(id)));
+        if matches!(tokio::time::timeout_at(deadline, caught_up).await, Ok(Ok(()))) {
+            return Ok(());
+        }
+        Err(AttachError::Inbox(InboxError::Unavailable { cause: "its owner could not be confirmed".to_owned() }))
+    }
+
+    /// Returns the name under which new sessions of a client are stored, and whose sessions it may take over.
+    fn owner_of(&self, id: &ClientKey, principal: Option<&Principal>) -> (ByteString, Adopts) {
+        let user = principal.and_then(|principal| principal.user.as_ref());
+        let owner = if self.node.owners.has_renames() && !self.node.inbox.is_upgraded() {
+            self.node.owners.owner_during_upgrade(&id.tenant, user)
+        } else {
+            self.node.owners.owner(&id.tenant, user)
+        };
+        let may_adopt = principal.is_some_and(|principal| self.node.access.may_adopt_anonymous(principal));
+        let adopts = self.node.owners.adopts(&owner, may_adopt);
+        (owner, adopts)
+    }
+
+    /// Returns whether this node knows a stored session with this client id that the client may not take over.
+    fn is_stranger(&self, client: &Principal, id: &ClientKey) -> bool {
+        let Some(stored) = self.node.inbox.owner(id) else { return false };
+        let (owner, adopts) = self.owner_of(id, Some(client));
+        let is_inherited = self.node.owners.has_renames() && self.node.is_owner(client, &stored);
+        !adopts.allows(&owner, &stored) && !is_inherited
     }
 
     /// Waits until this node has the current users, rules and bans. Fails if the client's login is not valid by them.
@@ -399,20 +440,18 @@ impl Shard {
             }
         };
         let principal = conn.identity.principal.as_ref();
-        let user = principal.and_then(|principal| principal.user.as_ref());
-        let owner = if self.node.owners.has_renames() && !self.node.inbox.is_upgraded() {
-            self.node.owners.owner_during_upgrade(&id.tenant, user)
-        } else {
-            self.node.owners.owner(&id.tenant, user)
-        };
-        let may_adopt = principal.is_some_and(|principal| self.node.access.may_adopt_anonymous(principal));
-        let adopts = self.node.owners.adopts(&owner, may_adopt);
+        let (owner, adopts) = self.owner_of(id, principal);
         let after = WallMs(self.node.retain.newest_stamp().saturating_add(1));
         let stamp = self.node.client_connections.stamp(self.node.clock.wall().max(after));
         let connected = self.node.owners.has_renames().then(|| self.node.registry.user(id)).flatten();
         let alias = connected.filter(|user| self.node.is_renamed_user(&id.tenant, &owner, user));
         let claim = || self.node.registry.claim(id.clone(), conn.me, (&owner, alias.as_ref()), adopts, stamp).ok();
-        let is_foreign = principal.is_some_and(|client| self.node.is_session_of_merged_user(client, id, &owner));
+        // The store would refuse a stranger too, but by then its announcement may have ended the owner's connection. A
+        // session that only holds a will is left to the store, because the announcement waits for the end of it.
+        let is_guarded = self.node.other_nodes.is_in_cluster() && self.node.inbox.is_persistent(id);
+        let is_foreign = principal.is_some_and(|client| {
+            is_guarded && self.is_stranger(client, id) || self.node.is_session_of_merged_user(client, id, &owner)
+        });
         let Some(older) = (!is_foreign).then(claim).flatten() else {
             conn.report.refusal = Some(Reason::OtherUser);
             return Err(ReasonCode::ClientIdentifierNotValid.into());

@@ -1,12 +1,13 @@
 //! Tests of client ids that are used on both sides of a network partition.
 
-use crate::testing::{Cluster, Device, clean, publish, until};
+use crate::testing::{Cluster, Device, Member, clean, persistent, publish, until};
 use async_trait::async_trait;
 use base_types::{ClientId, ClientKey, QoS, TenantId};
 use mqtt_auth::{Access, AccessConfig, Answer, ConnectInfo, Grant, Provider, UserName};
 use mqtt_codec::{Connect, Packet, ReasonCode, Version};
 use retain_store::RetainConfig;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 /// Provider that accepts every username.
@@ -81,4 +82,29 @@ async fn a_stranger_who_came_and_went_during_a_partition_costs_no_connection_and
         assert!(matches!(answer, Some(Packet::PubAck(_))), "{answer:?}");
         assert_eq!(subscriber.payload().await, payload);
     }
+}
+
+#[tokio::test]
+async fn a_stranger_at_a_node_that_is_behind_does_not_end_the_connection_of_the_owner() {
+    let cluster = start(2).await;
+    let owner = || Connect { username: Some("ann".into()), ..persistent(Version::V5, "device") };
+    let id = ClientKey { tenant: TenantId::default(), client: ClientId::new("device").unwrap() };
+    let Member { node, at, to_inboxes, .. } = &cluster.members[1];
+    drop(cluster.connect(0, owner()).await);
+    until("the owner has left", || cluster.members[0].node.registry.find(&id).is_none()).await;
+    until("the second node knows the session", || node.inbox.is_persistent(&id)).await;
+
+    to_inboxes.is_electing.store(true, Ordering::Relaxed);
+    cluster.skip(Duration::from_secs(1));
+    let before = node.clock.now();
+    let mut stranger = Device::begin(*at, of("bob", "device")).await;
+    until("the login waits for a confirmation", || node.confirmation.is_wanted_since(before)).await;
+    cluster.skip(Duration::from_secs(1));
+    let mut device = cluster.connect(0, owner()).await;
+    to_inboxes.is_electing.store(false, Ordering::Relaxed);
+
+    let Some(Packet::ConnAck(ack)) = stranger.answer().await else { panic!("the stranger got no CONNACK") };
+    assert_eq!(ack.reason_code, ReasonCode::ClientIdentifierNotValid);
+    device.send(Packet::PingReq).await;
+    assert_eq!(device.answer().await, Some(Packet::PingResp));
 }
