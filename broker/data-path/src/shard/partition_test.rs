@@ -71,11 +71,12 @@ async fn a_stranger_who_came_and_went_during_a_partition_costs_no_connection_and
         visit(&cluster, of("bob", id), &mut subscriber).await;
     }
     visit(&cluster, of("ann", "last"), &mut subscriber).await;
-    cluster.skip(Duration::from_secs(1));
+    let node = &cluster.members[0].node;
+    node.client_connections.stamp(node.clock.wall().plus_secs(60));
     let mut after = cluster.connect(0, of("ann", "after")).await;
     cluster.links.heal();
     assert!(is_taken_over(&mut last).await, "the first node has heard of all visits");
-    cluster.members[0].node.shards_have_delivered().await;
+    node.shards_have_delivered().await;
 
     for (device, payload) in [(&mut before, "before"), (&mut after, "after")] {
         let answer = device.publish(publish("t", payload, QoS::AtLeastOnce, 1)).await;
