@@ -73,7 +73,7 @@ pub(crate) struct ClientConnection {
 enum List {
     /// Connections that are open.
     Open = 1,
-    /// Connections without a stored session that got their CONNACK. They may have ended. Release 0.3.0 refuses this list.
+    /// Accepted connections without a stored session, which may have ended. Release 0.3.0 refuses this list.
     Accepted = 2,
 }
 
