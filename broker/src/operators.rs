@@ -7,6 +7,7 @@ mod archives;
 mod balancers;
 pub(crate) mod capacity;
 mod clients;
+mod deleted_tenants;
 mod ending;
 mod events;
 mod figures;

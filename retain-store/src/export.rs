@@ -34,3 +34,9 @@ pub fn export_retained(
     let doing = "read a retained message";
     failed.map_or(Ok(()), |error| Err(KvError { doing, cause: error.to_string() }))
 }
+
+/// Returns the tenant of the retained message at a position of an export or import.
+#[must_use]
+pub fn tenant_at(position: &[u8]) -> Option<TenantId> {
+    schema::tenant(position)
+}

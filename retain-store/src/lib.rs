@@ -27,5 +27,5 @@ mod walk;
 
 pub use backup::RetainedSnapshot;
 pub use coproc::{RetainCoproc, RetainFigures, RetainUsage};
-pub use export::export_retained;
+pub use export::{export_retained, tenant_at};
 pub use store::{RetainConfig, RetainStore};

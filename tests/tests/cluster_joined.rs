@@ -4,7 +4,7 @@
 
 use hermod_tests::lab::{Cluster, ClusterSetup, Net};
 use hermod_tests::wire::{Connect, Level, Will};
-use hermod_tests::{Client, Node, wait_until};
+use hermod_tests::{Client, Node, tenant_logins, wait_until};
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -189,7 +189,7 @@ fn two_clusters_with_data_wait_for_an_operator_who_archives_one_and_imports_it()
     watcher.subscribe("wills", 1)?;
     for _ in 0..2 {
         let told = archive(&cluster, asked, &["import"])?;
-        assert!(told.contains("was imported") && told.contains("even those of a deleted tenant"), "{told}");
+        assert!(told.contains("was imported") && told.contains("can bring back deleted sessions"), "{told}");
         let list = cluster.run(asked, &["stream", "list"])?.1;
         let copy = list.split_whitespace().find(|word| word.starts_with("t-archived-")).expect(&list);
         let archived = cluster.run(asked, &["stream", "read", copy])?.1;
@@ -302,5 +302,54 @@ fn an_archived_subscriber_gets_the_archived_wills_however_long_the_import_takes(
         got.into_iter().map(|(_, payload)| payload).collect::<BTreeSet<_>>(),
         ["a", "clean"].map(String::from).into()
     );
+    Ok(())
+}
+
+#[test]
+fn an_import_skips_deleted_tenants_even_if_their_names_are_in_use_again() -> io::Result<()> {
+    let (net, scratch) = (Net::loopback(2), TempDir::new()?);
+    let setup = ClusterSetup { voters: 1, arguments: tenant_logins()?, ..ClusterSetup::of(2)? };
+    let mut cluster = Cluster::prepare(&net, setup, scratch.path())?;
+    let until_done = |cluster: &Cluster<'_>, command: &str| -> io::Result<String> {
+        let (arguments, mut told): (Vec<_>, _) = (command.split(' ').collect(), String::new());
+        wait_until(command, LIMIT, || {
+            let (code, text) = cluster.run(1, &arguments)?;
+            told.push_str(&text);
+            Ok(code == Some(0))
+        })?;
+        Ok(told)
+    };
+    let device = |at: SocketAddr, tenant: &str| {
+        Client::connect(at, &Connect { login: Some((tenant, "secret")), ..Connect::persistent(Level::V5, "device") })
+    };
+    for node in 0..2 {
+        cluster.launch_with_seeds(node, &[node])?;
+        wait_until("the node serves", LIMIT, || Ok(cluster.get(node, "/ready").is_ok_and(|(code, _)| code == 200)))?;
+    }
+    // The cluster that stays can delete only tenants that it knows.
+    for tenant in ["gone", "reused", "other"] {
+        device(cluster.mqtt(0), tenant)?.disconnect()?;
+    }
+    for tenant in ["gone", "reused", "kept"] {
+        until_done(&cluster, &format!("stream create t meter --max-size 1MB --tenant {tenant}"))?;
+        let mut client = device(cluster.mqtt(1), tenant)?;
+        assert!(client.publish("meter", "42", 1, true)? < 0x80);
+        client.disconnect()?;
+    }
+    cluster.kill(0).and_then(|()| cluster.launch(0))?;
+    until_done(&cluster, "archive create --yes")?;
+    until_done(&cluster, "client device --tenant other")?;
+    for command in ["tenant delete gone --yes", "tenant delete reused --yes", "tenant set reused Enabled=true"] {
+        until_done(&cluster, command)?;
+    }
+
+    let told = until_done(&cluster, "archive import")?;
+    for (tenant, is_imported) in [("gone", false), ("reused", false), ("kept", true)] {
+        let has_session = cluster.run(1, &["client", "device", "--tenant", tenant])?.0 == Some(0);
+        let has_stream = cluster.run(1, &["stream", "list", "--tenant", tenant])?.1.contains("t-archived-");
+        let retained = cluster.ask(1, &format!("GET /api/v1/retained?filter=%23&tenant={tenant}"), "")?.1;
+        assert_eq!([has_session, has_stream, retained.contains("meter")], [is_imported; 3], "{tenant}");
+        assert_eq!(told.contains(&format!("deleted tenant {tenant:?}")), !is_imported, "{told}");
+    }
     Ok(())
 }

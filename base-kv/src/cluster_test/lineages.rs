@@ -141,7 +141,7 @@ impl Halves {
             for archive in host.archives().await.unwrap() {
                 let mut after = Some(Vec::new());
                 while let Some(place) = after {
-                    (_, after) = soon(host.import_archive(archive.replica, place)).await.unwrap();
+                    (_, after) = soon(host.import_archive(archive.replica, place, |_| true)).await.unwrap();
                 }
             }
         }
@@ -319,7 +319,7 @@ async fn an_archive_that_shares_its_beginning_with_the_range_is_not_imported() {
     }
     super::recovery::recover(&cluster, leader).await;
     let archives = cluster.node(leader).archives().await.unwrap();
-    let refused = soon(cluster.node(leader).import_archive(archives[0].replica, Vec::new())).await;
+    let refused = soon(cluster.node(leader).import_archive(archives[0].replica, Vec::new(), |_| true)).await;
     assert!(matches!(&refused, Err(ExecuteError::Unfit { .. })), "{refused:?}");
     assert!(refused.unwrap_err().to_string().contains("hermod archive export"));
     cluster.shutdown().await;

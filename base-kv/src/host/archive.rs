@@ -62,7 +62,8 @@ impl Host {
     /// Imports data of a replica that was set aside on disk into the range that this node uses now for the same store.
     /// Each call imports the next part. `after` is the position at which the previous call ended; it is empty for the
     /// first call. Importing the same part again has no further effect. Returns the number of imported commands, and
-    /// the position for the next call; `None` after the last part.
+    /// the position for the next call; `None` after the last part. Leaves out the commands whose position `is_wanted`
+    /// rejects.
     ///
     /// Fails if this node has set no such replica aside, if the data is damaged, or if the range refuses new data. Also
     /// fails if the replica belonged to the same cluster as the range, because most of its data is in the range
@@ -71,8 +72,9 @@ impl Host {
         &self,
         replica: ReplicaId,
         after: Vec<u8>,
+        is_wanted: impl Fn(&[u8]) -> bool + Send + 'static,
     ) -> Result<(usize, Option<Vec<u8>>), ExecuteError> {
-        self.import(replica, after, false).await
+        self.import(replica, after, false, is_wanted).await
     }
 
     /// Like [`Self::import_archive`], into a range that [`Self::recreate`] has emptied since the replica belonged to
@@ -84,8 +86,9 @@ impl Host {
         &self,
         replica: ReplicaId,
         after: Vec<u8>,
+        is_wanted: impl Fn(&[u8]) -> bool + Send + 'static,
     ) -> Result<(usize, Option<Vec<u8>>), ExecuteError> {
-        self.import(replica, after, true).await
+        self.import(replica, after, true, is_wanted).await
     }
 
     async fn import(
@@ -93,6 +96,7 @@ impl Host {
         replica: ReplicaId,
         after: Vec<u8>,
         is_recreated: bool,
+        is_wanted: impl Fn(&[u8]) -> bool + Send + 'static,
     ) -> Result<(usize, Option<Vec<u8>>), ExecuteError> {
         if after.is_empty() {
             self.check_archive(replica).await?;
@@ -115,11 +119,15 @@ impl Host {
         let read = inner.read_archived(replica, move |keys| {
             let mut page = filled.lock();
             let (commands, bytes, last) = &mut *page;
+            let mut seen = 0;
             coproc.lock().import(record.range, keys, &after, &mut |place, command| {
                 *last = Some(place.to_vec());
                 *bytes += command.len();
-                commands.push(command);
-                if commands.len() < IMPORT_COMMANDS && *bytes < IMPORT_BYTES { Visit::More } else { Visit::Enough }
+                seen += 1;
+                if is_wanted(place) {
+                    commands.push(command);
+                }
+                if seen < IMPORT_COMMANDS && *bytes < IMPORT_BYTES { Visit::More } else { Visit::Enough }
             })
         });
         read.await?;

@@ -8,6 +8,7 @@ use crate::raft::{LogStore, Slot};
 use crate::range::Shared;
 use base_kv_api::recovery::{Archive, OwnWrites};
 use base_kv_api::{KvError, ReplicaId};
+use base_types::WallMs;
 use openraft::EntryPayload;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -37,6 +38,29 @@ impl Host {
         let counted = off_thread(move || count(&shared, slot, from)).await;
         counted.map_err(|error| KvError { doing: "read the Raft log of an archive", cause: error.to_string() })?
     }
+
+    /// Returns the time of an archived replica's last write, or `None` if its Raft log has no write any more.
+    ///
+    /// # Errors
+    /// Fails if the Raft log of the replica can't be read.
+    pub async fn last_write(&self, archive: &Archive) -> Result<Option<WallMs>, KvError> {
+        let (slot, shared) = (Slot(archive.replica.counter), self.inner.shared.clone());
+        let found = off_thread(move || last_stamp(&shared, slot)).await;
+        found.map_err(|error| KvError { doing: "read the Raft log of an archive", cause: error.to_string() })?
+    }
+}
+
+fn last_stamp(shared: &Shared, slot: Slot) -> Result<Option<WallMs>, KvError> {
+    let Shared { log, data, writer, .. } = shared.clone();
+    let log = LogStore::open(slot, log, data, writer, Arc::default())?;
+    let first = log.marks().1.map_or(0, |purged| purged.index + 1);
+    for index in (first..log.last().map_or(0, |last| last.index + 1)).rev() {
+        let entries = log.entries(index, index + 1)?;
+        if let Some(EntryPayload::Normal(proposal)) = entries.first().map(|entry| &entry.payload) {
+            return Ok(proposal.stamped().ok());
+        }
+    }
+    Ok(None)
 }
 
 fn count(shared: &Shared, slot: Slot, from: u64) -> Result<OwnWrites, KvError> {

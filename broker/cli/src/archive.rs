@@ -47,8 +47,8 @@ enum Action {
     /// Merge archived sessions, queued messages, streams and retained messages into the current data
     ///
     /// Existing sessions keep their state and gain the archived subscriptions and messages. Existing retained messages
-    /// are not replaced. Importing the same archive again has no effect. An import can bring back deleted data, even
-    /// that of a deleted tenant.
+    /// are not replaced. Importing the same archive again has no effect. An import can bring back deleted data, but
+    /// skips deleted tenants.
     Import {
         /// Archive names from `hermod archive list`. Default: all archives created when this cluster joined another one
         archives: Vec<String>,
@@ -109,11 +109,11 @@ pub fn run_archive(args: &ArchiveArgs) -> Result<(), CliError> {
             }
             if known.iter().any(|archive| archive.store != "dist" && named.contains(&archive.replica)) {
                 output::warn(
-                    "an import can bring back deleted sessions, streams and retained messages, even those of a deleted \
-                     tenant; delete them again afterwards",
+                    "an import can bring back deleted sessions, streams and retained messages; delete them again \
+                     afterwards",
                 );
             }
-            let (mut unfinished, mut with_metadata) = (Vec::new(), Vec::new());
+            let (mut unfinished, mut with_metadata, mut skipped) = (Vec::new(), Vec::new(), BTreeSet::new());
             for archive in named {
                 let listed = known.iter().find(|listed| listed.replica == archive);
                 if *metadata && listed.is_some_and(|listed| listed.store == "dist") {
@@ -122,7 +122,7 @@ pub fn run_archive(args: &ArchiveArgs) -> Result<(), CliError> {
                     output::line(format_args!(
                         "archive {archive} has users or settings, which only --metadata imports"
                     ))?;
-                } else if let Some(wills) = import(&node, &archive, String::new())? {
+                } else if let Some(wills) = import(&node, &archive, String::new(), &mut skipped)? {
                     unfinished.push((archive, wills));
                 } else {
                     output::line(format_args!("archive {archive} was imported"))?;
@@ -130,12 +130,12 @@ pub fn run_archive(args: &ArchiveArgs) -> Result<(), CliError> {
             }
             // A bridge starts at once, so its queue and the subscribers of its incoming topics must be there already.
             for archive in with_metadata {
-                import_metadata(&node, &archive)?;
+                import_metadata(&node, &archive, &mut skipped)?;
                 output::line(format_args!("archive {archive} was imported"))?;
             }
             // Each session range has its own archive, and the subscribers of a will can be in any of them.
             for (archive, wills) in unfinished {
-                import(&node, &archive, wills)?;
+                import(&node, &archive, wills, &mut skipped)?;
                 output::line(format_args!("archive {archive} was imported"))?;
             }
             Ok(())
@@ -174,13 +174,19 @@ pub fn run_archive(args: &ArchiveArgs) -> Result<(), CliError> {
 const REPORT_EVERY: Duration = Duration::from_secs(2);
 
 /// Imports an archive from the position `after` on. Stops when it reaches the wills, and returns their position.
-fn import(node: &Node, archive: &str, mut after: String) -> Result<Option<String>, CliError> {
+fn import(
+    node: &Node,
+    archive: &str,
+    mut after: String,
+    skipped: &mut BTreeSet<String>,
+) -> Result<Option<String>, CliError> {
     let (mut parts, mut reported) = (0, Instant::now());
     let mut streams = BTreeSet::new();
     loop {
         let path = format!("/recovery/archive/import?replica={}&after={}", escape(archive), escape(&after));
         let part: ImportedPart = read(node.post(&path, &Value::Null)?)?;
         parts += part.parts;
+        warn_of_skipped(part.skipped_tenants, skipped);
         for stream in part.streams.into_iter().filter(|stream| streams.insert(stream.clone())) {
             output::note(format_args!("archived stream messages go to the stream {stream}"));
         }
@@ -200,7 +206,17 @@ fn import(node: &Node, archive: &str, mut after: String) -> Result<Option<String
     }
 }
 
-fn import_metadata(node: &Node, archive: &str) -> Result<(), CliError> {
+/// Names those of the skipped `tenants` that the command has not `named` yet.
+fn warn_of_skipped(tenants: Vec<String>, named: &mut BTreeSet<String>) {
+    for tenant in tenants.into_iter().filter(|tenant| named.insert(tenant.clone())) {
+        output::warn(format_args!(
+            "skipped the data of the deleted tenant {tenant:?}; `hermod archive export` prints its queued and retained \
+             messages"
+        ));
+    }
+}
+
+fn import_metadata(node: &Node, archive: &str, skipped: &mut BTreeSet<String>) -> Result<(), CliError> {
     let mut next = Some(String::new());
     while let Some(after) = next {
         let path = format!("/recovery/archive/import-metadata?replica={}&after={}", escape(archive), escape(&after));
@@ -209,6 +225,7 @@ fn import_metadata(node: &Node, archive: &str) -> Result<(), CliError> {
         for conflict in &part.conflicts {
             output::warn(format_args!("skipped {conflict}: the cluster has a different one"));
         }
+        warn_of_skipped(part.skipped_tenants, skipped);
         next = part.next;
     }
     Ok(())

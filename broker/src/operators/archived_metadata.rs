@@ -71,9 +71,11 @@ impl Nodes {
         // One change per request, so that a failure can't hide what was added before it.
         let size = |(key, row): &(Key, Row)| key.tenant.as_str().len() + key.name.len() + row.value.len();
         let rows = Editor::batches(&rows, size).next().unwrap_or_default();
-        let (added, conflicts) = editor.edit("import an archive", |draft| Ok(add_absent(draft, rows))).await?;
+        let tenants = self.tenant_filter(&archive).await?;
+        let admitted: Vec<_> = rows.iter().filter(|(key, _)| tenants.admits(&key.tenant)).cloned().collect();
+        let (added, conflicts) = editor.edit("import an archive", |draft| Ok(add_absent(draft, &admitted))).await?;
         let next = rows.last().map(|(key, _)| hex(&serde_json::to_vec(key).unwrap_or_default()));
-        Ok(ImportedMetadata { archive: part.replica, added, conflicts, next })
+        Ok(ImportedMetadata { archive: part.replica, added, conflicts, skipped_tenants: tenants.skipped(), next })
     }
 
     /// Reads the tables of an archive. They count as empty until their import is complete.

@@ -2,6 +2,7 @@
 //! data when other data has replaced it, after a recovery from a lost majority or after joining another cluster.
 
 use super::Nodes;
+use super::deleted_tenants::TenantFilter;
 use base_kv_api::Visit;
 use base_kv_api::balance::{Liveness, Role};
 use base_kv_api::recovery::Archive;
@@ -14,7 +15,7 @@ use management::model::{
     self, ArchivePage, ArchivePart, ArchivedMessage, Archives, CreatedArchives, DeletedArchive, ImportedPart,
 };
 use parking_lot::Mutex;
-use retain_store::export_retained;
+use retain_store::{export_retained, tenant_at};
 use std::sync::Arc;
 
 /// Number of payload bytes after which a page of exported messages ends.
@@ -106,12 +107,25 @@ impl Nodes {
         Ok(CreatedArchives { archives, joins: status.name_of(other.leader.1) })
     }
 
-    /// Adds a part of an archive to the stores.
+    /// Adds a part of an archive to the stores, without the data of deleted tenants.
     pub(super) async fn import_archive(&self, part: ArchivePart) -> Result<ImportedPart, AskError> {
-        let ArchivePart { replica: archive, after } = part;
-        let (found, after) = (self.archive(&archive).await?, position(&after)?);
+        let (found, after) = (self.archive(&part.replica).await?, position(&part.after)?);
+        let tenants = self.tenant_filter(&found).await?;
+        let imported = self.import_part(found, after, &tenants).await;
+        // A request that has failed may have added data too.
+        self.check_admitted(&tenants).await?;
+        Ok(ImportedPart { skipped_tenants: tenants.skipped(), ..imported? })
+    }
+
+    async fn import_part(
+        &self,
+        found: Archive,
+        after: Vec<u8>,
+        tenants: &Arc<TenantFilter>,
+    ) -> Result<ImportedPart, AskError> {
+        let archive = found.replica.to_string();
         if let (SESSIONS, [IN_STREAMS, after @ ..]) = (found.store.as_str(), &after[..]) {
-            return self.import_streams(&found, after.to_vec()).await;
+            return self.import_streams(&found, after.to_vec(), tenants).await;
         }
         let is_spread = found.store == SESSIONS && (self.node.inbox.is_spread() || found.range.id != 0);
         // A range that began anew without a replica has no log entry in common with the archive.
@@ -119,19 +133,26 @@ impl Nodes {
             is_spread && found.fork.is_none() && found.successor.is_some_and(|it| it.succeeds(&found.range))
                 || self.began_empty(found.range.id, &found).await;
         if let (SESSIONS, [IN_WILLS, after @ ..]) = (found.store.as_str(), &after[..]) {
-            return match self.import_sessions(&found, ArchivePass::Wills, after.to_vec(), began_anew).await? {
-                (_, None) => self.import_streams(&found, Vec::new()).await,
+            return match self.import_sessions(&found, ArchivePass::Wills, after.to_vec(), began_anew, tenants).await? {
+                (_, None) => self.import_streams(&found, Vec::new(), tenants).await,
                 (_, Some(next)) => {
                     let next = Some(hex(&[&[IN_WILLS], &next[..]].concat()));
                     Ok(ImportedPart { archive, next, ..ImportedPart::default() })
                 }
             };
         }
+        // Of the other stores, only that of the retained messages has anything to import.
+        let filter = Arc::clone(tenants);
+        let is_wanted = move |place: &[u8]| tenant_at(place).is_none_or(|tenant| filter.admits(&tenant));
         // Only the session store knows which form of its commands all nodes can read.
         let (parts, next) = match (found.store == SESSIONS, began_anew) {
-            (true, _) => self.import_sessions(&found, ArchivePass::Sessions, after, began_anew).await?,
-            (false, true) => self.host.import_into_recreated(found.replica, after).await.map_err(AskError::conflict)?,
-            (false, false) => self.host.import_archive(found.replica, after).await.map_err(AskError::conflict)?,
+            (true, _) => self.import_sessions(&found, ArchivePass::Sessions, after, began_anew, tenants).await?,
+            (false, true) => {
+                self.host.import_into_recreated(found.replica, after, is_wanted).await.map_err(AskError::conflict)?
+            }
+            (false, false) => {
+                self.host.import_archive(found.replica, after, is_wanted).await.map_err(AskError::conflict)?
+            }
         };
         // The imported sessions get new messages only once they have routes, which are added after the last part.
         if next.is_none()
@@ -144,11 +165,16 @@ impl Nodes {
         }
         let wills_follow = next.is_none() && found.store == SESSIONS;
         let next = if wills_follow { Some(vec![IN_WILLS]) } else { next };
-        Ok(ImportedPart { archive, parts, streams: Vec::new(), next: next.map(|next| hex(&next)), wills_follow })
+        Ok(ImportedPart { archive, parts, next: next.map(|next| hex(&next)), wills_follow, ..ImportedPart::default() })
     }
 
     /// Adds a part of the archived streams to copies of them.
-    async fn import_streams(&self, archive: &Archive, after: Vec<u8>) -> Result<ImportedPart, AskError> {
+    async fn import_streams(
+        &self,
+        archive: &Archive,
+        after: Vec<u8>,
+        tenants: &TenantFilter,
+    ) -> Result<ImportedPart, AskError> {
         let found = Arc::new(Mutex::new((Vec::new(), None)));
         let filled = Arc::clone(&found);
         let read = self.host.read_archive(archive.replica, move |keys| {
@@ -160,7 +186,8 @@ impl Nodes {
             })
         });
         read.await.map_err(AskError::conflict)?;
-        let (pieces, next) = std::mem::take(&mut *found.lock());
+        let (mut pieces, next) = std::mem::take(&mut *found.lock());
+        pieces.retain(|piece| tenants.admits(&piece.stream.tenant));
         let streams = self.services.streams.import_archived(&archive.replica.to_string(), &pieces).await?;
         Ok(ImportedPart { archive: archive.replica.to_string(), streams, next, ..ImportedPart::default() })
     }
@@ -173,6 +200,7 @@ impl Nodes {
         pass: ArchivePass,
         after: Vec<u8>,
         began_anew: bool,
+        tenants: &TenantFilter,
     ) -> Result<(usize, Option<Vec<u8>>), AskError> {
         let only = self.importable_ranges(archive, began_anew).await?;
         if pass == ArchivePass::Sessions && after.is_empty() {
@@ -194,6 +222,7 @@ impl Nodes {
         if let Some(ranges) = only {
             parts.retain(|part| ranges.contains(&self.node.inbox.number_of(&part.client)));
         }
+        parts.retain(|part| tenants.admits(&part.client.tenant));
         let with_wills = parts.iter().filter_map(|part| Some(part.will()?.0.clone())).collect();
         let connected = self.services.backups.connected(with_wills).await;
         for part in &mut parts {

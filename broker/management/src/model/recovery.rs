@@ -277,6 +277,9 @@ pub struct ImportedPart {
     /// Names of the streams that got archived messages.
     #[serde(default)]
     pub streams: Vec<String>,
+    /// Tenants whose data was left out, because they were deleted.
+    #[serde(default, rename = "skippedTenants")]
+    pub skipped_tenants: Vec<String>,
     /// Value of the parameter `after` for the next part; `null` if the import is complete.
     pub next: Option<String>,
     /// Whether the next part begins with the wills. Import the other archives up to this point first, so that their
@@ -295,6 +298,9 @@ pub struct ImportedMetadata {
     /// Entries that were skipped because the cluster has different ones with the same names.
     #[serde(default)]
     pub conflicts: Vec<String>,
+    /// Tenants whose data was left out, because they were deleted.
+    #[serde(default, rename = "skippedTenants")]
+    pub skipped_tenants: Vec<String>,
     /// Value of the parameter `after` for the next part; `null` if the import is complete.
     pub next: Option<String>,
 }

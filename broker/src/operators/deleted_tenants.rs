@@ -1,0 +1,67 @@
+//! Keeps the import of an archive from bringing back the data of a deleted tenant (P14).
+
+use super::Nodes;
+use crate::services::editor::{DELETED, deletion_of};
+use base_kv_api::recovery::Archive;
+use base_types::{TenantId, WallMs};
+use management::AskError;
+use metadata_store::View;
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+/// Chooses the tenants whose data one request imports.
+pub(super) struct TenantFilter {
+    view: Arc<View>,
+    /// Time of the archive's last write, if it is known.
+    last_write: Option<WallMs>,
+    /// Tenants that were found so far, and whether their data is imported.
+    found: Mutex<BTreeMap<TenantId, bool>>,
+}
+
+impl TenantFilter {
+    /// Returns whether the archived data of a tenant is imported.
+    pub(super) fn admits(&self, tenant: &TenantId) -> bool {
+        *self.found.lock().entry(tenant.clone()).or_insert_with(|| !self.was_deleted(tenant))
+    }
+
+    /// Returns the names of the tenants that were not admitted.
+    pub(super) fn skipped(&self) -> Vec<String> {
+        let found = self.found.lock();
+        found.iter().filter(|(_, is_admitted)| !**is_admitted).map(|(tenant, _)| tenant.as_str().to_owned()).collect()
+    }
+
+    /// Returns whether a tenant is deleted, or has left its name to one that is younger than the archived data.
+    fn was_deleted(&self, tenant: &TenantId) -> bool {
+        let row = self.view.cached_row(&deletion_of(tenant));
+        row.is_some_and(|row| row.value == DELETED || self.last_write.is_none_or(|at| at <= row.changed))
+    }
+}
+
+impl Nodes {
+    /// Returns a filter that knows all deletions that were committed before the call.
+    pub(super) async fn tenant_filter(&self, archive: &Archive) -> Result<Arc<TenantFilter>, AskError> {
+        self.learn_deletions().await?;
+        // The data of an archive may be readable although its log is damaged.
+        let last_write = self.host.last_write(archive).await.ok().flatten();
+        Ok(Arc::new(TenantFilter { view: Arc::clone(self.metadata.view()), last_write, found: Mutex::default() }))
+    }
+
+    /// Fails if the deletion of an admitted tenant has begun meanwhile, because it may have missed the imported data.
+    pub(super) async fn check_admitted(&self, tenants: &TenantFilter) -> Result<(), AskError> {
+        self.learn_deletions().await?;
+        let found = tenants.found.lock();
+        match found.iter().find(|(tenant, is_admitted)| **is_admitted && tenants.was_deleted(tenant)) {
+            Some((tenant, _)) => Err(AskError::conflict(format!(
+                "the tenant {:?} was deleted during the import; delete it again, and repeat the import",
+                tenant.as_str()
+            ))),
+            None => Ok(()),
+        }
+    }
+
+    async fn learn_deletions(&self) -> Result<(), AskError> {
+        let why = "the route store has no quorum, so the import can't tell which tenants are deleted; try again";
+        if self.metadata.store.catch_up().await { Ok(()) } else { Err(AskError::conflict(why)) }
+    }
+}
