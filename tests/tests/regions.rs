@@ -286,3 +286,39 @@ fn a_region_without_replicas_is_guided_through_a_second_failover() -> io::Result
     assert_eq!(client.message()?.payload, "42");
     Ok(())
 }
+
+#[test]
+fn a_node_that_missed_two_promotions_does_not_import_its_archived_sessions() -> io::Result<()> {
+    let (net, scratch) = (Net::loopback(3), TempDir::new()?);
+    let mut cluster = Cluster::prepare(&net, ClusterSetup::of(2)?.in_eight_ranges(), scratch.path())?;
+    let launch_slow = |cluster: &mut Cluster<'_>, node: usize, region: &str| {
+        let settings = [format!("labels=region={region}"), format!("name=n{node}"), "timingFactor=3".to_owned()];
+        cluster.change_arguments(settings.map(|setting| format!("-DclusterConfig.{setting}")).into());
+        cluster.launch(node)
+    };
+    [0, 1].into_iter().try_for_each(|node| launch_slow(&mut cluster, node, "east"))?;
+    until_says(&cluster, 0, "status", true, "8 of 8 ranges serve")?;
+    cluster.wait_whole(LIMIT)?;
+    until_says(&cluster, 0, "region switch east", true, "region east: active")?;
+    launch_slow(&mut cluster, 2, "west")?;
+    until_says(&cluster, 2, "region", true, " s behind")?;
+    [0, 1].into_iter().try_for_each(|node| cluster.kill(node))?;
+    until_says(&cluster, 2, "region promote west --yes", true, "")?;
+    launch_slow(&mut cluster, 0, "east")?;
+    until_says(&cluster, 0, "region", true, "region west: active")?;
+    [2, 0].into_iter().try_for_each(|node| until_says(&cluster, node, "region", true, " s behind"))?;
+    cluster.kill(2)?;
+    until_says(&cluster, 0, "evict n1", true, "")?;
+    until_says(&cluster, 0, "region promote east --yes", true, "")?;
+
+    launch_slow(&mut cluster, 1, "east")?;
+    until_says(&cluster, 1, "archive list", true, "inbox range 8@")?;
+    let listed = cluster.run(1, &["archive", "list"])?.1;
+    let archive = listed.lines().find_map(|line| Some(line.split_once("  inbox range 8@")?.0)).expect(&listed);
+    // A range without a leader gives another reason.
+    wait_until("the import is refused", LIMIT, || {
+        let (code, text) = cluster.run(1, &["archive", "import", archive])?;
+        assert_ne!(code, Some(0), "{text}");
+        Ok(text.contains("it is unknown which of the archive's writes"))
+    })
+}

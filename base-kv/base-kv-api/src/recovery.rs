@@ -167,14 +167,35 @@ pub struct Archive {
     /// continues because a recovery was undone. If the replica was damaged, `successor` can be the same range, of which
     /// the node got a new replica.
     pub successor: Option<RangeId>,
-    /// Term and index of the last log entry that this replica has in common with the `successor`, if it is known. Later
-    /// entries of this replica are not in the data that the node uses now. If several recoveries lie between the two,
-    /// the index is 0, and later entries may or may not be in that data.
-    pub fork: Option<(u64, u64)>,
+    /// The part of this replica's Raft log that the `successor` has too.
+    pub fork: Fork,
     /// Term and index of the replica's last log entry.
     pub last: (u64, u64),
     /// Approximate size of the replica's data and log, in bytes.
     pub bytes: u64,
+}
+
+/// The part of an archived replica's Raft log that its successor has too. `Id` names an entry, by default with its term
+/// and index.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Fork<Id = (u64, u64)> {
+    /// The successor has the entries up to this one, and no later one.
+    At(Id),
+    /// The successor has no entry: it began empty, or belongs to another cluster.
+    Disjoint,
+    /// The successor may have any of the entries, for example because several recoveries lie between the two.
+    Unknown,
+}
+
+impl<Id> Fork<Id> {
+    /// Returns the last common entry, if there is one and it is known.
+    #[must_use]
+    pub fn last_common(self) -> Option<Id> {
+        match self {
+            Self::At(id) => Some(id),
+            Self::Disjoint | Self::Unknown => None,
+        }
+    }
 }
 
 /// The writes of an archived replica (its data was set aside on disk) that are missing in the data that the range uses

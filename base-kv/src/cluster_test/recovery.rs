@@ -3,7 +3,7 @@
 use super::harness::{Cluster, SOON, command, journal, soon, until, with_learner, with_one_leader, without_vote};
 use crate::{ExecuteError, Range, Role};
 use base_kv_api::balance::{Command, ReplicaView};
-use base_kv_api::recovery::{Answer, Archive, Recovery, RecoveryReport};
+use base_kv_api::recovery::{Answer, Archive, Fork, Recovery, RecoveryReport};
 use base_kv_api::{MutateError, RangeClient, RangeId, Visit};
 use base_types::NodeId;
 use std::collections::BTreeMap;
@@ -240,7 +240,7 @@ async fn a_majority_that_worked_all_the_time_keeps_its_lineage_and_the_other_one
             let (earlier, leader) = (before.range, (leads.replica, home));
             cluster.execute(node, Command::GiveBack { range: later, config, earlier, leader }).await.unwrap();
             let archive = archive_of(&cluster, node, later).await;
-            assert_eq!((archive.successor, archive.fork), (Some(before.range), Some(before.last)));
+            assert_eq!((archive.successor, archive.fork), (Some(before.range), Fork::At(before.last)));
             assert_eq!(contents(&cluster, node, &archive).await, (0..50).chain(700..710).collect::<Vec<_>>());
         }
         if damaged {
@@ -459,7 +459,7 @@ async fn an_old_majority_that_returned_unseen_gives_way_to_the_recovered_lineage
     // The archive has exactly the commands that the two old voters acknowledged after the last common entry.
     let archive = archive_of(&cluster, leader, before).await;
     assert_eq!(contents(&cluster, leader, &archive).await, (0..300).chain(700..720).collect::<Vec<_>>());
-    assert_eq!(archive.fork, Some(report.last));
+    assert_eq!(archive.fork, Fork::At(report.last));
     cluster.shutdown().await;
 }
 

@@ -8,7 +8,7 @@ use super::{Host, Inner, Slots};
 use crate::off_thread::off_thread;
 use crate::raft::{Keys, LogId, LogStore, Slot, applied_key, data_slot_span};
 use crate::range::{Replica, Shared};
-use base_kv_api::recovery::Archive;
+use base_kv_api::recovery::{Archive, Fork};
 use base_kv_api::{KvError, KvRead, RangeId, ReplicaId, Visit};
 use base_types::{Chain, WallMs};
 use parking_lot::Mutex;
@@ -191,17 +191,20 @@ impl Inner {
     }
 
     /// Stops a replica and archives it: its data stays on the disk, but the node uses the range `successor` instead.
-    /// `fork` is the last log entry that the replica's range and `successor` have in common, if it is known.
+    /// `fork` is what the replica's range and `successor` have in common.
     pub(super) async fn archive(
         &self,
         slots: &mut Slots,
         counter: u64,
         successor: Option<RangeId>,
-        fork: Option<LogId>,
+        fork: Fork<LogId>,
     ) -> Result<(), KvError> {
         let replica = self.replicas.read().get(&counter).cloned();
-        let fork = replica.as_ref().zip(fork).and_then(|(replica, fork)| replica.common(fork));
-        let note = Archived { at: self.shared.clock.wall(), successor, fork };
+        let fork = match fork {
+            Fork::At(id) => replica.as_ref().and_then(|replica| replica.common(id)).map_or(Fork::Unknown, Fork::At),
+            Fork::Disjoint | Fork::Unknown => fork,
+        };
+        let note = Archived::new(self.shared.clock.wall(), successor, fork);
         self.shared.writer.write(vec![note.change(Slot(counter))]).await?;
         self.end(slots, counter, State::Archived).await?;
         if let Some(replica) = replica {
@@ -245,7 +248,7 @@ impl Inner {
         let (bytes, age) = (self.shared.config.archive_bytes, self.shared.config.archive_age);
         for archive in archives.iter().filter(|archive| archive.at.is_none()) {
             // An older release archived this replica without storing the time. Its age counts from now.
-            let note = Archived { at: now, successor: archive.successor, fork: None };
+            let note = Archived::new(now, archive.successor, Fork::Unknown);
             let written = self.shared.writer.write(vec![note.change(Slot(archive.replica.counter))]).await;
             if let Err(error) = written {
                 return tracing::warn!(%error, "could not save the time at which a replica was archived (set aside on the disk); the node deletes no archived replica now, and tries again later");
@@ -296,7 +299,7 @@ fn describe(shared: &Shared, record: &Record) -> Result<Archive, KvError> {
         replica: ReplicaId { store: shared.store, counter: record.counter },
         at: note.as_ref().map(|note| note.at),
         successor: note.as_ref().and_then(|note| note.successor),
-        fork: note.and_then(|note| note.fork).map(position),
+        fork: note.map_or(Fork::Unknown, |note| note.fork_from(&record.range)),
         last: last.map_or((0, 0), position),
         bytes,
     })
@@ -341,7 +344,7 @@ mod tests {
             replica: counter.into(),
             at: Some(WallMs(at)),
             successor: None,
-            fork: None,
+            fork: Fork::Unknown,
             last: (1, 1),
             bytes,
         };

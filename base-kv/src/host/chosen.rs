@@ -8,6 +8,7 @@ use super::execute::ExecuteError;
 use super::record::{Record, State};
 use super::{Host, Inner};
 use base_kv_api::balance::Landscape;
+use base_kv_api::recovery::Fork;
 use base_kv_api::{KvError, RangeId};
 use std::collections::BTreeSet;
 
@@ -54,7 +55,7 @@ impl Host {
             } else {
                 tracing::warn!(store, %range, "archives a replica of a range that was created twice; `hermod archive export` prints its messages");
                 let successor = RangeId { lineage: creation, ..range }.sibling(range.id);
-                inner.archive(&mut slots, counter, Some(successor), None).await?;
+                inner.archive(&mut slots, counter, Some(successor), Fork::Disjoint).await?;
             }
             inner.broken.lock().remove(&counter);
         }

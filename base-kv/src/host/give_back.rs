@@ -15,6 +15,7 @@ use super::{Inner, Slots};
 use crate::raft::wire::{Address, kind};
 use crate::raft::{ARCHIVED, Change, LogStore, Slot, slot_key};
 use crate::range::{Replica, Shared};
+use base_kv_api::recovery::Fork;
 use base_kv_api::{RangeId, ReplicaId};
 use base_rpc::{Lane, Service};
 use base_types::NodeId;
@@ -55,10 +56,10 @@ impl Inner {
             return Err(ExecuteError::Node { node, cause });
         }
         let origin = Origin::find(&*self.shared.log, Slot(recovered.id.counter))?;
-        let fork = origin.as_ref().and_then(|origin| origin.fork_from(&earlier));
+        let fork = origin.as_ref().map_or(Fork::Unknown, |origin| origin.fork_from(&earlier));
         let parent = origin.and_then(|origin| origin.parent).filter(|slot| self.can_return(&slots, *slot, earlier));
         tracing::warn!(
-            store, %range, %earlier, replica = %recovered.id, fork = fork.map(|id| id.index),
+            store, %range, %earlier, replica = %recovered.id, fork = fork.last_common().map(|id| id.index),
             last = recovered.last().map(|id| id.index),
             "undoing the recovery of a range, because the old Raft group works and continues: the recovered replica on this node is archived"
         );
@@ -69,7 +70,7 @@ impl Inner {
         self.replicas.write().remove(&recovered.id.counter);
         client.part();
         recovered.stop("the recovery of its range was undone, and the old Raft group continues").await;
-        let note = Archived { at: self.shared.clock.wall(), successor: Some(earlier), fork };
+        let note = Archived::new(self.shared.clock.wall(), Some(earlier), fork);
         let changes = vec![note.change(Slot(recovered.id.counter)), Change::Delete(slot_key(parent, ARCHIVED))];
         let swapped = self.swap(&mut slots, recovered.id.counter, parent.0, changes).await;
         if swapped.is_ok() {

@@ -13,7 +13,7 @@ use crate::raft::{
 };
 use crate::raft::{put_log_id, put_replica, read_log_id, replica as read_replica, slot_key};
 use base_kv_api::balance::Role;
-use base_kv_api::recovery::{Answer, Member, RecoveryReport, Standing};
+use base_kv_api::recovery::{Answer, Fork, Member, RecoveryReport, Standing};
 use base_kv_api::{KvError, RangeId, ReplicaId};
 use base_types::wire::{Reader, WireError, put_prefixed, put_varint};
 use base_types::{NodeId, WallMs};
@@ -65,13 +65,10 @@ pub(super) struct Origin {
 }
 
 impl Origin {
-    /// Returns the last log entry that the new group is known to have in common with the group `earlier`. If another
-    /// recovery lies between them, that is only the first entry.
-    pub(super) fn fork_from(&self, earlier: &RangeId) -> Option<LogId> {
-        if self.before.succeeds(earlier) {
-            return Some(LogId::new(LeaderId { term: 0, node_id: ReplicaId::default() }, 0));
-        }
-        self.fork
+    /// Returns what the new group has in common with the group `earlier`. That is unknown if another recovery lies
+    /// between them.
+    pub(super) fn fork_from(&self, earlier: &RangeId) -> Fork<LogId> {
+        self.fork.filter(|_| !self.before.succeeds(earlier)).map_or(Fork::Unknown, Fork::At)
     }
 }
 
@@ -83,8 +80,33 @@ pub(super) struct Archived {
     /// belongs to another cluster or, because of a recovery, to another Raft group. If the replica was damaged, it can
     /// be the same range.
     pub(super) successor: Option<RangeId>,
-    /// The last log entry that both this replica and the range `successor` have, if it is known.
-    pub(super) fork: Option<LogId>,
+    /// The stored form of a [`Fork`], see [`Self::new`].
+    fork: Option<LogId>,
+}
+
+impl Archived {
+    /// Creates the note. [`Fork::Unknown`] is stored as the first log entry, which has no write, and
+    /// [`Fork::Disjoint`] as none. Release 0.3.0 reads both correctly.
+    pub(super) fn new(at: WallMs, successor: Option<RangeId>, fork: Fork<LogId>) -> Self {
+        let fork = match fork {
+            Fork::At(id) => Some(id),
+            Fork::Disjoint => None,
+            Fork::Unknown => Some(LogId::new(LeaderId { term: 0, node_id: ReplicaId::default() }, 0)),
+        };
+        Self { at, successor, fork }
+    }
+
+    /// Returns what the successor has in common with the archived replica, which belonged to `range`.
+    pub(super) fn fork_from(&self, range: &RangeId) -> Fork {
+        match self.fork {
+            Some(id) if id.index > 0 => Fork::At((id.committed_leader_id().term, id.index)),
+            // Release 0.3.0 stored no entry for a damaged replica either, whose successor is its own Raft group.
+            None if self.successor.is_some_and(|it| it.lineage != range.lineage || it.succeeds(range)) => {
+                Fork::Disjoint
+            }
+            _ => Fork::Unknown,
+        }
+    }
 }
 
 /// Marks an archived replica whose cluster an operator gave up for another one.
@@ -294,6 +316,16 @@ mod tests {
             assert!(N::decode(bytes.slice(..cut)).is_err(), "cut at {cut}");
         }
         assert_eq!(N::decode(bytes).as_ref(), Ok(note));
+    }
+
+    #[test]
+    fn an_unknown_fork_is_not_read_as_a_range_that_began_empty() {
+        let range = |epoch| RangeId { id: 1, lineage: 2, epoch };
+        let read = |epoch, fork| Archived::new(WallMs(77), Some(range(epoch)), fork).fork_from(&range(1));
+        assert_eq!(read(9, Fork::At(LogId::new(LeaderId { term: 3, node_id: 4.into() }, 5))), Fork::At((3, 5)));
+        assert_eq!(read(9, Fork::Unknown), Fork::Unknown);
+        assert_eq!(read(9, Fork::Disjoint), Fork::Disjoint);
+        assert_eq!(read(1, Fork::Disjoint), Fork::Unknown, "the note of a damaged replica from release 0.3.0");
     }
 
     #[test]

@@ -24,6 +24,7 @@ use crate::off_thread::off_thread;
 use crate::raft::wire::{self, Address, Refusal, kind, put_range, read_range};
 use crate::raft::{Change, Failed, Keys, RECORD, Slot, slot_key};
 use crate::range::Replica;
+use base_kv_api::recovery::Fork;
 use base_kv_api::{KvError, Met, OtherLineage, RangeId, ReplicaId, Visit};
 use base_rpc::{Lane, Service};
 use base_types::NodeId;
@@ -447,7 +448,7 @@ impl Inner {
         let (at, mut changes) = (self.shared.clock.wall(), Vec::new());
         for (replica, successor) in pairs {
             let slot = Slot(replica.id.counter);
-            changes.push(Archived { at, successor: Some(*successor), fork: None }.change(slot));
+            changes.push(Archived::new(at, Some(*successor), Fork::Disjoint).change(slot));
             changes.extend((cause == Cause::Operator).then(|| GivenUp.change(slot)));
             for record in records.iter_mut().filter(|record| record.counter == slot.0) {
                 record.state = State::Archived;

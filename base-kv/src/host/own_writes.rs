@@ -34,7 +34,7 @@ impl Host {
     /// Fails if the Raft log of the replica can't be read.
     pub async fn own_writes(&self, archive: &Archive) -> Result<OwnWrites, KvError> {
         let (slot, shared) = (Slot(archive.replica.counter), self.inner.shared.clone());
-        let from = archive.fork.map_or(0, |(_, index)| index + 1);
+        let from = archive.fork.last_common().map_or(0, |(_, index)| index + 1);
         let counted = off_thread(move || count(&shared, slot, from)).await;
         counted.map_err(|error| KvError { doing: "read the Raft log of an archive", cause: error.to_string() })?
     }

@@ -29,7 +29,7 @@ use crate::raft::{
 };
 use crate::random::random;
 use crate::range::{Client, Replica, Shared};
-use base_kv_api::recovery::{Answer, BEING_RECOVERED, Member, Recovery, RecoveryReport, Survey};
+use base_kv_api::recovery::{Answer, BEING_RECOVERED, Fork, Member, Recovery, RecoveryReport, Survey};
 use base_kv_api::{KvError, RangeId, ReplicaId};
 use std::cmp::{Ordering, Reverse};
 use std::collections::BTreeSet;
@@ -132,7 +132,7 @@ impl Host {
     pub async fn earlier_recreations(&self) -> Result<Vec<RecoveryReport>, KvError> {
         let mut reports = Vec::new();
         for archive in self.archives().await? {
-            if archive.fork.is_some() && archive.successor.is_some_and(|it| it.succeeds(&archive.range)) {
+            if matches!(archive.fork, Fork::At(_)) && archive.successor.is_some_and(|it| it.succeeds(&archive.range)) {
                 let report = RecoveryReport::find(&*self.inner.shared.log, Slot(archive.replica.counter))?;
                 reports.extend(report.filter(|report| report.last.1 == 0));
             }
@@ -397,7 +397,7 @@ impl Inner {
         let log = LogStore::open(Slot(old.counter), log, data, writer, Arc::default())?;
         let (mut changes, last) = copy_log(&log, copied, to, raft::Host(node), first)?;
         let origin = Origin { before: report.before, fork: last, parent: Some(Slot(old.counter)) };
-        let archived = Archived { at: report.at, successor: Some(report.after), fork: last };
+        let archived = Archived::new(report.at, Some(report.after), last.map_or(Fork::Unknown, Fork::At));
         changes.extend(report.lost_probably.map(|lost| Estimate(lost).change(Slot(to.counter))));
         changes.extend([
             origin.change(Slot(to.counter)),

@@ -11,7 +11,8 @@ use crate::raft::{
     put_vote, read_announced, read_lineages, read_vote,
 };
 use crate::range::{AppendReply, Replica};
-use base_kv_api::{KvError, ReplicaId};
+use base_kv_api::recovery::Fork;
+use base_kv_api::{KvError, RangeId, ReplicaId};
 use base_region::Term;
 use base_rpc::{LogLimit, Reply, Service};
 use base_types::NodeRun;
@@ -377,8 +378,7 @@ impl Inner {
             if !same && (contained.contains(&replica.range.lineage) || left) {
                 // This node was away when the data of its cluster was merged into the leader's cluster, or when a
                 // recovery continued the range in a later epoch.
-                let shared = origin.as_ref().filter(|it| it.fork.and_then(|fork| replica.common(fork)).is_some());
-                let fork = shared.and_then(|origin| origin.fork_from(&replica.range));
+                let fork = fork_between(replica.range, address.range, origin.as_ref());
                 self.archive(&mut slots, replica.id.counter, Some(address.range), fork).await.map_err(failed)?;
             } else if blank || same && removed(&replica, at, &members) {
                 // A replica can be replaced if it never received a membership from the leader that asked for it, or if
@@ -401,7 +401,8 @@ impl Inner {
                     "replica {id} is a member and can't be started: remove it from the range first"
                 )));
             }
-            self.archive(&mut slots, record.counter, Some(address.range), None).await.map_err(failed)?;
+            let fork = fork_between(record.range, address.range, origin.as_ref());
+            self.archive(&mut slots, record.counter, Some(address.range), fork).await.map_err(failed)?;
             self.broken.lock().remove(&record.counter);
         }
         let made = self.write_down(&mut slots, store, address.range, State::Joined, term).await.map_err(failed)?;
@@ -415,5 +416,16 @@ impl Inner {
     async fn replace(&self, slots: &mut Slots, old: ReplicaId) -> Result<(), KvError> {
         self.end(slots, old.counter, State::Retired).await?;
         self.forget(slots, old.counter).await
+    }
+}
+
+/// Returns what the Raft group `successor`, which has this `origin`, has in common with the group `replaced`.
+fn fork_between(replaced: RangeId, successor: RangeId, origin: Option<&Origin>) -> Fork<LogId> {
+    match origin {
+        _ if successor.lineage != replaced.lineage => Fork::Disjoint,
+        Some(origin) => origin.fork_from(&replaced),
+        // Of the later groups of a range, only one that was created without data has no origin.
+        None if successor.succeeds(&replaced) => Fork::Disjoint,
+        None => Fork::Unknown,
     }
 }

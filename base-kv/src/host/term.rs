@@ -12,7 +12,7 @@ use crate::engine::Engine;
 use crate::raft::wire::{put_term, read_term};
 use crate::raft::{Change, LeaderId, LogId, Slot, global_key};
 use crate::range::Replica;
-use base_kv_api::recovery::{Answer, Member, RecoveryReport};
+use base_kv_api::recovery::{Answer, Fork, Member, RecoveryReport};
 use base_kv_api::{KvError, RangeId, ReplicaId};
 use base_region::{Holding, Part, Promotion, Range, Source, Term};
 use base_types::WallMs;
@@ -214,9 +214,10 @@ impl Host {
             }
             let mut sources = promotion.copy.sources.iter();
             let source = sources.find(|it| (&it.holding.store, it.holding.range.id) == (&store, range.id));
-            let fork = source.filter(|source| range_of(&source.holding) == range).map(|source| {
+            // The promotion does not tell where the source's Raft group has parted from another one.
+            let fork = source.filter(|source| range_of(&source.holding) == range).map_or(Fork::Unknown, |source| {
                 let [term, store, counter, index] = source.holding.last;
-                LogId::new(LeaderId { term, node_id: ReplicaId { store, counter } }, index)
+                Fork::At(LogId::new(LeaderId { term, node_id: ReplicaId { store, counter } }, index))
             });
             let replica = inner.replicas.read().get(&counter).cloned();
             inner.archive(&mut slots, counter, source.map(|source| promoted(source, promotion, term)), fork).await?;

@@ -79,10 +79,6 @@ impl Replica {
         if last <= fork {
             return Some(last);
         }
-        // Every replica of a range has had its first entry.
-        if fork.index == 0 {
-            return Some(fork);
-        }
         let (_, purged) = self.log.marks();
         let here = self.log.entries(fork.index, fork.index + 1).ok()?.first().map(|entry| entry.log_id);
         Some(fork).filter(|_| here == Some(fork) || purged.is_some_and(|purged| purged.index >= fork.index))

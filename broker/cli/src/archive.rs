@@ -237,10 +237,9 @@ fn render(Archives { archives }: &Archives) -> String {
     }
     let line = |archive: &Archive| {
         let own = archive.own_writes.zip(archive.own_writes_exact);
-        let is_fork_unknown = !archive.replaced && matches!(archive.fork_index, None | Some(0));
         let behind = own.map_or(String::new(), |own| match own {
             (0, true) => "; the current data contains all of its writes".to_owned(),
-            _ if is_fork_unknown => "; the current data may lack any of its writes".to_owned(),
+            _ if archive.fork_unknown => "; the current data may lack any of its writes".to_owned(),
             (1, true) => "; the current data lacks 1 of its writes".to_owned(),
             (writes, true) => format!("; the current data lacks {writes} of its writes"),
             (writes, false) => format!("; the current data lacks more than {writes} of its writes"),

@@ -1,7 +1,7 @@
 //! Names the changes that a recovery has undone, by comparing this node's archives with the current rows.
 
 use super::{CHECK_INTERVAL, Metadata, STORE};
-use base_kv_api::recovery::Archive;
+use base_kv_api::recovery::{Archive, Fork};
 use base_kv_api::{KvError, ReplicaId};
 use base_types::TenantId;
 use management::model::EventKind;
@@ -75,7 +75,7 @@ impl Metadata {
         let Some(range) = self.range.id().filter(|_| self.view().head().is_some()) else { return };
         for archive in archives.iter().filter(|archive| archive.store == STORE) {
             let is_fork = archive.range.lineage == range.lineage && archive.range != range;
-            if compared.insert(archive.replica) && is_fork && archive.fork != Some(archive.last) {
+            if compared.insert(archive.replica) && is_fork && archive.fork != Fork::At(archive.last) {
                 self.compare(archive).await;
             }
         }

@@ -5,7 +5,7 @@ use super::Nodes;
 use super::deleted_tenants::TenantFilter;
 use base_kv_api::Visit;
 use base_kv_api::balance::{Liveness, Role};
-use base_kv_api::recovery::Archive;
+use base_kv_api::recovery::{Archive, Fork};
 use base_types::{ClientKey, Message, TenantId};
 use hermod_data_path::delivery::{routes, tie_to_username};
 use hermod_data_path::sessions::SESSIONS;
@@ -48,7 +48,8 @@ impl Nodes {
                 successor: archive.successor.map(|range| range.to_string()),
                 replaced: archive.successor.is_some_and(|range| range.lineage != archive.range.lineage),
                 at_millis: archive.at.map(|at| at.0),
-                fork_index: archive.fork.map(|(_, index)| index),
+                fork_index: archive.fork.last_common().map(|(_, index)| index),
+                fork_unknown: archive.fork == Fork::Unknown,
                 last_index: archive.last.1,
                 own_writes: own.map(|own| own.writes),
                 own_writes_exact: own.map(|own| own.exact),
@@ -130,7 +131,7 @@ impl Nodes {
         let is_spread = found.store == SESSIONS && (self.node.inbox.is_spread() || found.range.id != 0);
         // A range that began anew without a replica has no log entry in common with the archive.
         let began_anew =
-            is_spread && found.fork.is_none() && found.successor.is_some_and(|it| it.succeeds(&found.range))
+            is_spread && found.fork == Fork::Disjoint && found.successor.is_some_and(|it| it.succeeds(&found.range))
                 || self.began_empty(found.range.id, &found).await;
         if let (SESSIONS, [IN_WILLS, after @ ..]) = (found.store.as_str(), &after[..]) {
             return match self.import_sessions(&found, ArchivePass::Wills, after.to_vec(), began_anew, tenants).await? {
@@ -260,8 +261,13 @@ impl Nodes {
             }
         }
         if ranges.is_empty() {
-            let why = "the archive has its first log entries in common with the present data, so an import would \
-                       duplicate most of them: use `hermod archive export`";
+            let why = if archive.fork == Fork::Unknown {
+                "it is unknown which of the archive's writes the present data has, and an import would duplicate \
+                 those: use `hermod archive export`"
+            } else {
+                "the archive has its first log entries in common with the present data, so an import would \
+                 duplicate most of them: use `hermod archive export`"
+            };
             return Err(AskError::conflict(why));
         }
         Ok(Some(ranges))

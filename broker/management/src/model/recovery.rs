@@ -199,6 +199,8 @@ pub struct Archive {
     pub at_millis: Option<u64>,
     /// Index of the last log entry that the current data contains too.
     pub fork_index: Option<u64>,
+    /// Whether it is unknown which of the archive's writes the current data contains. `ownWrites` then counts them all.
+    pub fork_unknown: bool,
     /// Index of the last log entry of the replica.
     pub last_index: u64,
     /// Number of writes that the current data lacks.
