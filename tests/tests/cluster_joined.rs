@@ -336,6 +336,10 @@ fn an_import_skips_deleted_tenants_even_if_their_names_are_in_use_again() -> io:
         assert!(client.publish("meter", "42", 1, true)? < 0x80);
         client.disconnect()?;
     }
+    let (centre, file) = (Node::start_default()?, scratch.path().join("centre.yml"));
+    let rest = "tenant: gone, topics: [{topic: 'commands/#', direction: in}]";
+    fs::write(&file, format!("{{remote: {{url: 'mqtt://{}'}}, {rest}}}", centre.mqtt()))?;
+    until_done(&cluster, &format!("bridges set centre {}", file.display()))?;
     cluster.kill(0).and_then(|()| cluster.launch(0))?;
     until_done(&cluster, "archive create --yes")?;
     until_done(&cluster, "client device --tenant other")?;
@@ -343,7 +347,8 @@ fn an_import_skips_deleted_tenants_even_if_their_names_are_in_use_again() -> io:
         until_done(&cluster, command)?;
     }
 
-    let told = until_done(&cluster, "archive import")?;
+    let told = until_done(&cluster, "archive import --metadata")?;
+    assert_eq!(cluster.run(1, &["bridges"])?.1, "the cluster has no bridge\n");
     for (tenant, is_imported) in [("gone", false), ("reused", false), ("kept", true)] {
         let has_session = cluster.run(1, &["client", "device", "--tenant", tenant])?.0 == Some(0);
         let has_stream = cluster.run(1, &["stream", "list", "--tenant", tenant])?.1.contains("t-archived-");

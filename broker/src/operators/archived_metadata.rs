@@ -8,9 +8,11 @@ use crate::services::editor::{Editor, refuse_if_deleted};
 use crate::services::errors::refused;
 use base_kv_api::KvError;
 use base_kv_api::recovery::Archive;
+use base_types::TenantId;
 use management::AskError;
 use management::model::{ArchivePart, ImportedMetadata};
 use metadata_store::{Draft, Key, Row, Scope, Table, Tables};
+use mqtt_bridge::Definition;
 use parking_lot::Mutex;
 use std::sync::Arc;
 
@@ -32,6 +34,12 @@ fn page(tables: Tables<'_>, after: Option<&Key>) -> Result<Vec<(Key, Row)>, KvEr
     Ok(Vec::new())
 }
 
+/// Returns the tenant of a row. That of a bridge is in its definition, not in its key.
+fn tenant_of(key: &Key, row: &Row) -> TenantId {
+    let bridge = || Definition::read(&key.name, &serde_json::from_str(&row.value).ok()?).ok();
+    (key.table == Table::Bridges).then(bridge).flatten().map_or_else(|| key.tenant.clone(), |it| it.session.tenant)
+}
+
 /// Adds the rows that are absent, except to deleted tenants. Returns their names, and those of conflicting rows.
 fn add_absent(draft: &mut Draft<'_>, rows: &[(Key, Row)]) -> (Vec<String>, Vec<String>) {
     let (now, mut added, mut conflicts) = (draft.now(), Vec::new(), Vec::new());
@@ -41,7 +49,7 @@ fn add_absent(draft: &mut Draft<'_>, rows: &[(Key, Row)]) -> (Vec<String>, Vec<S
             if existing.value != row.value || existing.until != row.until {
                 conflicts.push(name);
             }
-        } else if refuse_if_deleted(draft, &key.tenant).is_ok() {
+        } else if refuse_if_deleted(draft, &tenant_of(key, row)).is_ok() {
             draft.put(key.clone(), row.value.clone(), row.until);
             added.push(name);
         }
@@ -72,7 +80,7 @@ impl Nodes {
         let size = |(key, row): &(Key, Row)| key.tenant.as_str().len() + key.name.len() + row.value.len();
         let rows = Editor::batches(&rows, size).next().unwrap_or_default();
         let tenants = self.tenant_filter(&archive).await?;
-        let admitted: Vec<_> = rows.iter().filter(|(key, _)| tenants.admits(&key.tenant)).cloned().collect();
+        let admitted: Vec<_> = rows.iter().filter(|(key, row)| tenants.admits(&tenant_of(key, row))).cloned().collect();
         let (added, conflicts) = editor.edit("import an archive", |draft| Ok(add_absent(draft, &admitted))).await?;
         let next = rows.last().map(|(key, _)| hex(&serde_json::to_vec(key).unwrap_or_default()));
         Ok(ImportedMetadata { archive: part.replica, added, conflicts, skipped_tenants: tenants.skipped(), next })
