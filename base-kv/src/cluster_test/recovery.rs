@@ -638,3 +638,27 @@ async fn of_two_survivors_that_recover_at_the_same_moment_at_most_one_goes_on() 
         cluster.shutdown().await;
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn the_readable_replicas_never_omit_one_that_is_being_replaced() {
+    let (cluster, left, _) = lose_majority(3).await;
+    alone(&cluster, left).await;
+    let is_listed = |replicas: Vec<ReplicaView>| replicas.iter().any(|replica| replica.applied > 0);
+    let watch = async {
+        loop {
+            // A recovery takes many steps while the paused clock stands still.
+            for _ in 0..50 {
+                assert!(cluster.node(left).readable_replicas("inbox").is_none_or(is_listed));
+                tokio::task::yield_now().await;
+            }
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+    };
+    tokio::select! {
+        _ = recover(&cluster, left) => {}
+        () = watch => {}
+    }
+    soon(cluster.range(left).ready()).await;
+    assert!(cluster.node(left).readable_replicas("inbox").is_some_and(is_listed));
+    cluster.shutdown().await;
+}

@@ -36,7 +36,8 @@ use crate::random::random;
 use crate::range::{Client, Range, RangeSpec, Replica, Shared, Start};
 use crate::space::{Probe, Space};
 use crate::stats::{HostStats, KvObserver};
-use base_kv_api::balance::ReplicaView;
+use base_kv_api::balance::{ReplicaView, Role};
+use base_kv_api::recovery::BEING_RECOVERED;
 use base_kv_api::{Coproc, FIRST_LOG_FORMAT, KvError, NEWEST_LOG_FORMAT, RangeId, ReplicaId};
 use base_region::Term;
 use base_rpc::{MemHub, Mesh};
@@ -275,11 +276,21 @@ impl Host {
         running.chain(broken.map(|(record, fault)| record.broken(self.inner.shared.store, fault))).collect()
     }
 
-    /// Returns this node's replicas of a store that a promotion has frozen. They can still be read.
+    /// Returns this node's replicas of a store that can be read, including frozen ones. Returns `None` for the moment
+    /// in which a recovery or promotion replaces one of them with its copy, or in which one is starting.
     #[must_use]
-    pub fn frozen_replicas(&self, store: &str) -> Vec<ReplicaView> {
+    pub fn readable_replicas(&self, store: &str) -> Option<Vec<ReplicaView>> {
         let replicas = self.inner.replicas.read();
-        replicas.values().filter(|it| it.store == store && it.fence.is_frozen()).map(|it| it.view()).collect()
+        if self.inner.broken.lock().values().any(|(record, fault)| record.store == store && fault == BEING_RECOVERED) {
+            return None;
+        }
+        let started = |replica: &Arc<Replica>| {
+            let view = replica.view();
+            // Raft reports the state of a replica a moment after its start.
+            let is_unreported = view.term == 0 && view.applied == 0 && view.role != Role::Stopped;
+            (!is_unreported || replica.last().is_none_or(|last| last.index == 0)).then_some(view)
+        };
+        replicas.values().filter(|replica| replica.store == store).map(started).collect()
     }
 
     /// Returns the number and the approximate size on disk of each replica of a store. The newest data is missing.

@@ -190,7 +190,8 @@ questions! {
         backup: String,
     } -> Vec<usize>;
     /// Requests the node's replicas of the sessions, for a backup without quorum. Nodes of release 0.3.0 refuse it.
-    SessionReplicas -> Vec<SessionReplica>;
+    /// The answer is `None` while a recovery or promotion replaces one of them.
+    SessionReplicas -> Option<Vec<SessionReplica>>;
     /// Like [`OpenSessions`], for the node's replicas of certain ranges, whether it leads them or not.
     OpenReplicas {
         /// Number of the backup.

@@ -6,6 +6,7 @@
 use super::elsewhere::Elsewhere;
 use super::late::Late;
 use super::{Backups, Blocks, Source, failed, random_number};
+use crate::metadata::STORE;
 use crate::services::peers;
 use backup_file::{Head, Writer};
 use base_kv::Host;
@@ -24,25 +25,30 @@ use tokio::sync::{mpsc, oneshot};
 
 impl Backups {
     /// Returns the replicas of the sessions on this node, for a backup that another node makes.
-    pub(crate) fn session_replicas(&self) -> Vec<SessionReplica> {
+    pub(crate) fn session_replicas(&self) -> Option<Vec<SessionReplica>> {
         own_replicas(&self.node, &self.host)
     }
 }
 
 /// Returns this node's replicas of the ranges in which the sessions are now, except those that never got
-/// their sessions.
-fn own_replicas(node: &Node, host: &Host) -> Vec<SessionReplica> {
+/// their sessions. Returns `None` while a recovery or promotion replaces one of them.
+fn own_replicas(node: &Node, host: &Host) -> Option<Vec<SessionReplica>> {
     let is_in_use = |range: u64| node.inbox.division().is_some_and(|division| division.ranges().contains(&range));
-    let replicas = host.replicas(SESSIONS).into_iter().chain(host.frozen_replicas(SESSIONS));
-    replicas
+    let replicas = host
+        .readable_replicas(SESSIONS)?
+        .into_iter()
         .filter(|it| it.applied > 0 && is_in_use(it.range.id) && !node.inbox.replica_lacks_copies(it.range.id))
         .map(|it| SessionReplica {
             range: it.range.id,
             epoch: it.range.epoch,
             works: it.fault.is_none(),
             applied: it.applied,
-        })
-        .collect()
+        });
+    Some(replicas.collect())
+}
+
+fn replacing() -> KvError {
+    failed("a recovery or promotion is replacing a replica; try again")
 }
 
 /// Response of a node to the request for its replicas.
@@ -78,20 +84,24 @@ fn choose(ranges: impl Iterator<Item = u64>, listings: &[Listing]) -> Result<Cho
 }
 
 impl Source {
-    /// Asks all live nodes for their replicas of the sessions. This node comes last.
-    async fn listings(&self) -> Vec<Listing> {
+    /// Asks all live nodes for their replicas of the sessions. This node comes last. Returns `None` while one of them
+    /// replaces a replica, which may be the only or the most advanced one of its range.
+    async fn listings(&self) -> Option<Vec<Listing>> {
         let mut listings = Vec::new();
         if let Some(membership) = &self.membership {
             let members = membership.cluster.members().borrow().clone();
             let asked = members.live_peers().map(async |member| {
-                let replicas = peers::ask(&*membership.rpc, member.run.node, ask::SessionReplicas).await.ok();
-                Listing { node: member.run.node, replicas, runs: member.rpc == Some(true) }
+                let replicas = match peers::ask(&*membership.rpc, member.run.node, ask::SessionReplicas).await {
+                    Ok(replicas) => Some(replicas?),
+                    Err(_) => None,
+                };
+                Some(Listing { node: member.run.node, replicas, runs: member.rpc == Some(true) })
             });
-            listings = join_all(asked).await;
+            listings = join_all(asked).await.into_iter().collect::<Option<Vec<_>>>()?;
         }
-        let replicas = Some(own_replicas(&self.node, &self.host));
+        let replicas = Some(own_replicas(&self.node, &self.host)?);
         listings.push(Listing { node: self.node.run.node, replicas, runs: true });
-        listings
+        Some(listings)
     }
 
     /// Like [`Source::try_run`], without quorum. Returns false if a node could not open the replicas chosen for it.
@@ -102,7 +112,7 @@ impl Source {
     ) -> Result<bool, KvError> {
         let (node, id) = (&self.node, random_number().map_err(failed)?);
         let division = node.inbox.division().ok_or_else(|| failed("this node has found no replica of the sessions"))?;
-        let listings = self.runtime.block_on(self.listings());
+        let listings = self.runtime.block_on(self.listings()).ok_or_else(replacing)?;
         let (mut chosen, missing_ranges) = choose(division.ranges(), &listings).map_err(|unlisted| {
             let name = self.membership.as_ref().map_or_else(|| unlisted.to_string(), |it| it.status.name_of(unlisted));
             failed(format!(
@@ -116,6 +126,9 @@ impl Source {
         let head = Head { without_quorum: true, missing_ranges, ..self.head(id, node.clock.wall().0, Vec::new()) };
         let settings = self.settings()?;
         let head = settings.describe(head);
+        if head.lacks_users && self.host.readable_replicas(STORE).is_none() {
+            return Err(replacing());
+        }
         let mut is_written = false;
         node.inbox.snapshot(RangeChoice::Numbered(&own), &mut |sessions| {
             // The sessions may have just moved to other ranges.
