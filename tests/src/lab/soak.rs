@@ -3,6 +3,7 @@
 
 mod access;
 mod accounting;
+mod archives;
 mod bridge;
 mod catalog;
 mod commands;

@@ -3,7 +3,7 @@
 use super::accounting::Ledger;
 use super::faults::FaultKind;
 use super::site::{CLIENTS, RUN, Site, TIMEOUT};
-use super::{access, bridge, setup, streams, tenants};
+use super::{access, archives, bridge, setup, streams, tenants};
 use crate::lab::checker::Loss;
 use crate::wire::{Connect, Level};
 use serde_json::Value;
@@ -135,6 +135,9 @@ pub(super) fn recover_one_store(site: &mut Site<'_>) -> io::Result<()> {
     if site.setup.is("balancers", "bifromq") {
         return Ok(());
     }
+    if site.step.is("store", "retain") {
+        return site.without_fault(archives::miss_two_recoveries);
+    }
     site.without_fault(|site| {
         let (mut ledger, stale) = (Ledger::open(site)?, site.draw_working()?);
         let others: Vec<_> = site.members.iter().copied().filter(|node| *node != stale).collect();
@@ -161,11 +164,16 @@ fn roll_routes_back(site: &mut Site<'_>, ledger: &Ledger, stale: usize, others: 
     ledger.fetch(site, "data")?;
     others.iter().try_for_each(|node| site.cluster.kill(*node))?;
     site.launch(stale)?;
-    site.until(TIMEOUT, |site| {
-        let (_, output) = site.run(&["recover", "--yes", "--store", "dist"])?;
-        Ok((!output.contains("goes on as")).then_some(output))
-    })?;
+    recover_store(site, "dist")?;
     others.iter().try_for_each(|node| site.launch(*node))
+}
+
+/// Repeats `hermod recover` for one store until it has recovered a range.
+pub(super) fn recover_store(site: &mut Site<'_>, store: &str) -> io::Result<()> {
+    site.until(TIMEOUT, |site| {
+        let (_, output) = site.run(&["recover", "--yes", "--store", store])?;
+        Ok((!output.contains("goes on as")).then_some(output))
+    })
 }
 
 fn recover_sessions_by_mistake(site: &mut Site<'_>, ledger: &Ledger, stale: usize, others: &[usize]) -> io::Result<()> {
