@@ -20,6 +20,7 @@ mod shrink;
 mod site;
 mod steps;
 mod streams;
+mod survivors;
 mod tenants;
 mod upgrade;
 mod wills;

@@ -268,6 +268,9 @@ fn change_one_password(site: &mut Site<'_>, removal_millis: u64) -> io::Result<(
 
 /// Removes a connected user, and adds another with the same name at once. The old client must not stay connected.
 pub(super) fn reuse_name(site: &mut Site<'_>) -> io::Result<()> {
+    if site.step.is("of", "client") {
+        return site.without_fault(super::survivors::reuse_client_id);
+    }
     site.without_fault(|site| {
         let name = site.fresh_name();
         add_user(site, &name)?;

@@ -127,7 +127,7 @@ pub(super) static KINDS: &[Kind] = &[
     action("add-access", Access, access::add, &[SUBJECT, HOW]),
     action("remove-access", Access, access::remove, &[SUBJECT, HOW]),
     action("change-password", Access, access::change_password, &[("meanwhile", &["nothing", "remove"])]),
-    action("reuse-name", Access, access::reuse_name, &[]),
+    action("reuse-name", Access, access::reuse_name, &[("of", &["user", "client"])]),
     action("grant-while-away", Access, access::grant_while_away, &[("by", &["rules", "adoption"])]),
     action("revoke-while-cut-off", Access, revocations::while_cut_off, &[("reads", &["queue", "stream"])]),
     action("deny-subscription", Access, revocations::deny_subscription, &[]),
