@@ -24,6 +24,7 @@ use link::{Link, State};
 use std::io;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+pub(super) use worker::partition_id;
 
 /// Number of clients of each kind in a run of the fault laboratory, and their behaviour.
 #[derive(Clone, Copy, Debug)]

@@ -43,6 +43,11 @@ fn partition_of(client_id: &str) -> u64 {
     client_id.bytes().fold(0xcbf2_9ce4_8422_2325, fnv).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 60
 }
 
+/// Returns the client id under which the session store keeps the partition with the messages of a publisher.
+pub(in crate::lab) fn partition_id(stream: &str, publisher: &str) -> String {
+    format!("$stream/{stream}/{:02o}", partition_of(publisher))
+}
+
 impl Actor for Worker {
     fn identity(&mut self) -> Identity {
         let name = self.number.map_or("reader".to_owned(), |number| format!("worker-{number}"));
@@ -77,7 +82,7 @@ impl Actor for Worker {
         for publisher in 0..self.cast.publishers {
             let uses_http = self.cast.http && publisher + 1 == self.cast.publishers;
             let key = if uses_http { String::new() } else { format!("lab-{}-publisher-{publisher}", self.run) };
-            if loss.empties(&format!("$stream/{}/{:02o}", self.stream, partition_of(&key))) {
+            if loss.empties(&partition_id(&self.stream, &key)) {
                 io.see(Event::Emptied(Holder::Partition(publisher)));
             }
         }

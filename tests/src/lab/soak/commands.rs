@@ -120,7 +120,8 @@ impl Site<'_> {
         self.step.get("how").starts_with("cut-off")
     }
 
-    /// Runs a command at a node that is cut off. If it succeeds, calls `meanwhile` with the node before the cut ends.
+    /// Runs a command at a node that is cut off. If it succeeds, or recovers at least the ranges of which the node has
+    /// a replica, calls `meanwhile` with the node before the cut ends.
     pub(super) fn run_cut_off(
         &mut self,
         arguments: &[&str],
@@ -139,7 +140,7 @@ impl Site<'_> {
         let command = self.cluster.command_as("cut-off", node, arguments)?;
         let may_succeed = may_fork || matches!(arguments, ["user" | "token" | "ban" | "tenant", ..]);
         let outcome = self.interrupt(command, if may_succeed { LONG_PATIENCE } else { PATIENCE })?;
-        if outcome.0 {
+        if outcome.0 || outcome.1.contains("because no replica with this data is left") {
             meanwhile(self, node)?;
         }
         let is_lost = self.step.is("how", "cut-off-and-lost");

@@ -3,14 +3,18 @@
 use super::accounting::{Ledger, SETTLES};
 use super::honesty::is_all_well;
 use super::site::{CLIENTS, RUN, Site, TIMEOUT};
-use super::tenants::login;
+use super::tenants::{login, request};
+use crate::lab::cluster::Range;
 use crate::lab::findings::Breach;
+use crate::lab::load::partition_id;
 use crate::wire::{Connect, Level};
-use crate::{Client, Daemon};
+use crate::{Client, Daemon, wait_until};
+use inbox_store::Division;
+use serde_json::Value;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
-use std::{fs, io, thread};
+use std::{fs, io};
 
 pub(super) const NAME: &str = "main";
 pub(super) const SIZE: &str = "100MB";
@@ -41,7 +45,7 @@ pub(super) fn begin(site: &mut Site<'_>) -> io::Result<()> {
 /// Returns the numbers of waiting and of lost messages of a stream's first group, or the reason why they are unknown.
 fn figures(site: &mut Site<'_>, stream: &str, tenant: &str) -> io::Result<Result<(u64, u64), String>> {
     let (_, output) = site.run(&["stream", "show", stream, "--json", "--tenant", tenant])?;
-    let group = &serde_json::from_str::<serde_json::Value>(&output).unwrap_or_default()["groups"][0];
+    let group = &serde_json::from_str::<Value>(&output).unwrap_or_default()["groups"][0];
     Ok(group["waiting"].as_u64().zip(group["lost"].as_u64()).ok_or(output))
 }
 
@@ -102,14 +106,17 @@ pub(super) fn seek(site: &mut Site<'_>) -> io::Result<()> {
 pub(super) fn read_through_undone_recovery(site: &mut Site<'_>) -> io::Result<()> {
     let (mut ledger, mut reader) = (Ledger::open(site)?, None);
     site.insist(&create(&ledger.tenant, "1MB"))?;
+    until_replicated(site)?;
+    let (_, status) = site.run(&["status"])?;
+    let is_spread = status.contains("8 of 8 ranges serve") && !status.contains("spreading");
     let (_, output) = site.run_cut_off(&["recover", "--yes"], |site, node| {
-        let (mqtt, tenant) = (site.cluster.mqtt(node), ledger.tenant.clone());
-        // The node may have no replica of the stream's ranges.
-        match site.beside_clients(TIMEOUT, move || read_ahead(mqtt, &tenant))? {
-            Ok(client) => reader = Some(client),
-            Err(error) => site.note(format!("  the recovered node serves no reader: {error}")),
+        if let Some(range) = missing_replica(site, node, is_spread)? {
+            site.note(format!("  the recovered node serves no reader, because it has no replica of range {range}"));
+            return Ok(());
         }
-        Ok(())
+        let (mqtt, tenant) = (site.cluster.mqtt(node), ledger.tenant.clone());
+        reader = Some(site.retry(move |_, _| read_ahead(mqtt, &tenant))?);
+        site.victim().map(drop).ok_or_else(|| io::Error::other("the recovered node serves no reader during the cut"))
     })?;
     site.note(format!("  `hermod recover --yes` says: {}", output.lines().last().unwrap_or_default()));
     site.until_healthy()?;
@@ -126,6 +133,36 @@ pub(super) fn read_through_undone_recovery(site: &mut Site<'_>) -> io::Result<()
     ledger.close(site)
 }
 
+/// Waits until all replicas have applied the changes so far, so that a recovery at any node keeps them.
+fn until_replicated(site: &mut Site<'_>) -> io::Result<()> {
+    let mut first: Option<Vec<Range>> = None;
+    site.until(TIMEOUT, |site| {
+        let replicas = match site.members.iter().map(|node| site.cluster.ranges(*node)).collect::<io::Result<Vec<_>>>()
+        {
+            Ok(replicas) => replicas.concat(),
+            Err(error) => return Ok(Some(error.to_string())),
+        };
+        let first = first.get_or_insert_with(|| replicas.clone());
+        let lagging = replicas.iter().find(|replica| {
+            first.iter().any(|it| it.store == replica.store && it.id == replica.id && it.applied > replica.applied)
+        });
+        Ok(lagging.map(|replica| format!("a replica does not catch up: {replica:?}")))
+    })
+}
+
+/// Returns a range that [`read_ahead`] needs, and of which a cut-off node has no replica. Until the sessions are spread
+/// over eight ranges, it may need any range.
+fn missing_replica(site: &mut Site<'_>, node: usize, is_spread: bool) -> io::Result<Option<u64>> {
+    let api = site.cluster.api(node);
+    let survey = site.retry(move |_, _| request(api, "GET /recovery?store=inbox", &Value::Null))?;
+    let needed = ["reader", "sensor", &partition_id("side", "sensor")].map(|id| Division::Spread.range_of(id));
+    let has_replica =
+        |range: &Value| range["members"].as_array().into_iter().flatten().any(|member| member["answered"] == true);
+    let missing = survey["ranges"].as_array().into_iter().flatten().filter(|range| !has_replica(range));
+    let mut numbers = missing.filter_map(|range| range["range"].as_str()?.split('@').next()?.parse::<u64>().ok());
+    Ok(numbers.find(|number| !is_spread || needed.contains(number)))
+}
+
 /// Returns a reader without a group that has received messages which only this node has.
 fn read_ahead(mqtt: SocketAddr, tenant: &str) -> io::Result<Client> {
     const COUNT: usize = 10;
@@ -139,14 +176,11 @@ fn read_ahead(mqtt: SocketAddr, tenant: &str) -> io::Result<Client> {
         }
     }
     let mut received = 0;
-    for _ in 0..40 {
+    wait_until("the reader at the recovered node gets its messages", SETTLES, || {
         received += reader.drain()?.len();
-        if received >= COUNT {
-            return Ok(reader);
-        }
-        thread::sleep(Duration::from_millis(50));
-    }
-    Err(io::Error::other(format!("only {received} of {COUNT} messages arrive")))
+        Ok(received >= COUNT)
+    })?;
+    Ok(reader)
 }
 
 /// Overfills a stream whose tenant has a storage quota and an offline client. Retention must make room, and count the
