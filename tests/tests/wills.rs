@@ -4,7 +4,7 @@ use base64ct::{Base64UrlUnpadded, Encoding};
 use hermod_tests::wire::{Connect, Level, Will};
 use hermod_tests::{Client, Node, NodeSetup, wait_until};
 use ring::hmac;
-use serde_json::json;
+use serde_json::{Value, json};
 use std::fs;
 use std::io;
 use std::time::{Duration, Instant};
@@ -177,13 +177,18 @@ fn the_largest_will_that_is_allowed_fits_into_a_connect() -> io::Result<()> {
     Ok(())
 }
 
-const JWT_SECRET: &str = "the secret for the JWTs of the will tests";
+pub(crate) const JWT_SECRET: &str = "the secret for the JWTs of the will tests";
 
 /// Returns a JWT that allows only the topics of this filter, or one without rules.
 fn jwt(filter: Option<&str>) -> String {
+    jwt_with(filter.map(|filter| json!({"all": [filter]})))
+}
+
+/// Returns a JWT with these rules, which is signed with [`JWT_SECRET`].
+pub(crate) fn jwt_with(acl: Option<Value>) -> String {
     let mut claims = json!({"aud": "mqtt", "sub": "ann", "exp": 4_000_000_000_u64});
-    if let Some(filter) = filter {
-        claims["acl"] = json!({"all": [filter]});
+    if let Some(acl) = acl {
+        claims["acl"] = acl;
     }
     let parts = [json!({"alg": "HS256"}), claims];
     let signed = parts.map(|part| Base64UrlUnpadded::encode_string(part.to_string().as_bytes())).join(".");
@@ -241,5 +246,36 @@ fn after_a_crash_the_last_jwt_of_a_client_decides_about_its_will() -> io::Result
     published.sort();
     expected.sort();
     assert_eq!(published, expected);
+    Ok(())
+}
+
+#[test]
+fn a_will_survives_a_renewal_while_the_acl_denies_it() -> io::Result<()> {
+    let folder = TempDir::new()?;
+    let secret = folder.path().join("secret");
+    fs::write(&secret, JWT_SECRET)?;
+    let auth = json!({"providers": [{"jwt": {"secret": secret, "audience": "mqtt"}}]});
+    let node = Node::start(NodeSetup { top: format!("auth: {auth}\n"), ..NodeSetup::default() })?;
+    let (own, by_acl) = (jwt(Some("will/#")), jwt_with(Some(json!([{"permission": "deny", "topic": "other"}]))));
+    let mut watcher =
+        Client::connect(node.mqtt(), &Connect { jwt: Some(&own), ..Connect::clean(Level::V5, "watcher") })?;
+    assert_eq!(watcher.subscribe("will/device", 1)?, 1);
+    let will = Some(Will { topic: "will/device", payload: "gone", delay: 0 });
+    let connect = Connect { will, jwt: Some(&by_acl), ..Connect::clean(Level::V5, "device") };
+    let mut device = Client::connect(node.mqtt(), &connect)?;
+    let allow_only = |filter: &str| -> io::Result<()> {
+        fs::write(node.scratch().join("rules.yml"), format!("rules: [{{allow: all, topics: '{filter}'}}]"))?;
+        let (is_set, text) = node.run(&["acl", "set", "rules.yml", "--require-commit"])?;
+        assert!(is_set, "{text}");
+        Ok(())
+    };
+
+    allow_only("other")?;
+    assert_eq!(device.publish("will/probe", "", 1, false)?, 0x87);
+    assert_eq!(device.reauthenticate(&by_acl)?, 0);
+    allow_only("will/#")?;
+    assert!(device.publish("will/probe", "", 1, false)? < 0x80);
+    drop(device);
+    assert_eq!(watcher.message()?.payload, "gone");
     Ok(())
 }

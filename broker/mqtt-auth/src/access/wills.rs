@@ -54,8 +54,7 @@ impl Access {
             Rights::Rules(rules) => {
                 let own = rules.entries(client.client.as_str(), client.user.as_deref());
                 let is_undecided = own.publishing(&will.topic, will.qos, will.retain).is_none();
-                let is_shared = is_undecided && allows(&access.shared_permissions(client), will);
-                if is_shared { WillRules::Shared } else { WillRules::Own }
+                if is_undecided && rules.ask_node() { WillRules::Shared } else { WillRules::Own }
             }
         })
     }
