@@ -1,10 +1,13 @@
 //! Tests of shared subscriptions: each message reaches one member of its group, also after another member has left. No
 //! retained messages reach the group.
 
-use hermod_tests::wire::{Connect, Level};
-use hermod_tests::{Client, Node};
+use crate::wills::{JWT_SECRET, jwt_with};
+use hermod_tests::wire::{self, Connect, Level};
+use hermod_tests::{Client, Node, NodeSetup};
+use serde_json::json;
 use std::collections::BTreeSet;
-use std::io;
+use std::{fs, io};
+use tempfile::TempDir;
 
 fn member(node: &Node, name: &str, filter: &str) -> io::Result<Client> {
     let mut client = Client::connect(node.mqtt(), &Connect::clean(Level::V5, name))?;
@@ -137,6 +140,50 @@ fn jobs_of_a_member_whose_session_ends_go_to_the_others() -> io::Result<()> {
             let numbers: Vec<usize> = handed_on.iter().map(|payload| payload.parse().unwrap()).collect();
             assert!(numbers.is_sorted_by(|a, b| a < b), "{numbers:?}");
         }
+    }
+    Ok(())
+}
+
+#[test]
+fn qos_2_jobs_that_are_queued_while_a_denied_member_leaves_reach_another_one() -> io::Result<()> {
+    let folder = TempDir::new()?;
+    let secret = folder.path().join("secret");
+    fs::write(&secret, JWT_SECRET)?;
+    let auth = json!({"providers": [{"jwt": {"secret": secret, "audience": "mqtt"}}]});
+    let node = Node::start(NodeSetup { top: format!("auth: {auth}\n"), ..NodeSetup::default() })?;
+    let deny = json!([{"permission": "deny", "action": "subscribe", "topic": "jobs/x"}]);
+    let (allows, denies) = (jwt_with(None), jwt_with(Some(deny)));
+    let join = |name: &str, jwt: &str| -> io::Result<Client> {
+        let connect = Connect { jwt: Some(jwt), ..Connect::persistent(Level::V5, name) };
+        let mut member = Client::connect(node.mqtt(), &connect)?;
+        assert_eq!(member.subscribe("$share/g/jobs/#", 2)?, 2);
+        Ok(member)
+    };
+    join("allowed", &allows)?.disconnect()?;
+    let connect = Connect { jwt: Some(&allows), ..Connect::clean(Level::V5, "publisher") };
+    let (mut publisher, mut missing) = (Client::connect(node.mqtt(), &connect)?, BTreeSet::new());
+    for round in 0..20_u16 {
+        let mut denied = join("denied", &denies)?;
+        // After its first message, the session has the permission to send more.
+        publisher.publish("jobs/open", "first", 1, false)?;
+        assert_eq!(denied.message()?.payload, "first");
+        denied.drain()?;
+        let mut burst = Vec::new();
+        for packet_id in (1000 + 10 * round..).take(10) {
+            let job = packet_id.to_string();
+            let (topic, payload) = (b"jobs/x".as_slice(), job.as_bytes());
+            let publish = wire::Publish { dup: false, qos: 2, retain: false, packet_id, topic, payload };
+            wire::publish(&mut burst, Level::V5, &publish);
+            missing.insert(job);
+        }
+        publisher.send(&burst)?;
+        denied.disconnect()?;
+        publisher.publish("jobs/x", "last", 2, false)?;
+    }
+    let _denied = join("denied", &denies)?;
+    let mut allowed = join("allowed", &allows)?;
+    while !missing.is_empty() {
+        missing.remove(&allowed.message()?.payload);
     }
     Ok(())
 }

@@ -336,6 +336,15 @@ impl Session {
         self.inbox.is_some()
     }
 
+    /// Returns the sequence number after the last message that an ended session has sent, if it has left a higher limit
+    /// for sending to the store. Unless the caller commits this number, messages that are queued before
+    /// [`Action::Detach`] is committed count as sent.
+    #[must_use]
+    pub fn uncommitted_sent_upto(&self) -> Option<u64> {
+        let puller = &self.inbox.as_ref()?.puller;
+        puller.exact_limit(self.window.next()).filter(|_| puller.has_read_all())
+    }
+
     /// Returns whether the caller should neither read from the client nor pass packets. This is the case while the
     /// broker prepares CONNACK, and while too many PUBLISHes or SUBSCRIBEs wait for their outcome. The caller should
     /// ask after each packet.

@@ -54,6 +54,7 @@ impl Shard {
     pub(super) fn detach(self: &Rc<Self>, conn: &mut Conn, expiry_secs: Option<u32>, will: WillFate) {
         let unfinished = conn.rare.as_mut().and_then(|rare| rare.unfinished.take());
         let differences = self.last_differences(conn);
+        self.commit_sent_exactly(conn);
         self.remove_subscriptions(conn);
         if let Some(unfinished) = unfinished {
             conn.rare().shares.leave(&self.node, &unfinished);

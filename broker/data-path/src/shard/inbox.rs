@@ -208,6 +208,18 @@ impl Shard {
         });
     }
 
+    /// Stores exactly which messages a member of a shared subscription has been sent, when its connection ends. A QoS 2
+    /// message that counts as sent can never go to another member.
+    pub(super) fn commit_sent_exactly(self: &Rc<Self>, conn: &Conn) {
+        if let Some(exact) = conn.session.uncommitted_sent_upto()
+            && Filters::parse(&conn.subscriptions.filters).has_shared()
+        {
+            // Another member may already have a message that was read but not sent.
+            let unread = conn.rare.as_ref().map_or(0, |rare| rare.latest.first_unread());
+            self.commit(conn, None, Commit { sent_upto: Some(exact.max(unread)), ..Commit::default() });
+        }
+    }
+
     /// Stores which queued messages the client has acknowledged. If the MQTT session waits for the result (`op`),
     /// passes the result to it.
     pub(super) fn commit(self: &Rc<Self>, conn: &Conn, op: Option<OpId>, commit: Commit) {

@@ -161,7 +161,12 @@ impl InboxReader {
     /// Returns `None` if no commit is needed. This is also the case if all queued messages were sent: when the client
     /// disconnects, the session store lowers `sent_upto` to the end of the queue.
     pub(crate) fn give_back(&self, next: u64) -> Option<u64> {
+        self.exact_limit(next).filter(|_| !self.has_read_all())
+    }
+
+    /// Returns the sequence number after the last message that was sent, if the limit for sending is higher.
+    pub(crate) fn exact_limit(&self, next: u64) -> Option<u64> {
         let exact = next.max(self.dup_below);
-        (!self.has_read_all() && exact < self.requested).then_some(exact)
+        (exact < self.requested).then_some(exact)
     }
 }

@@ -45,6 +45,10 @@ impl Filters {
         Self::new(subscriptions.iter().filter_map(|text| parse(text)))
     }
 
+    pub(crate) fn has_shared(&self) -> bool {
+        !self.shared.is_empty()
+    }
+
     /// Returns the group to which a message on this topic belongs, if it came from a shared subscription.
     fn group_of(&self, topic: &TopicName) -> Option<&SharedFilter> {
         let shared = self.shared.iter().find(|shared| shared.filter.matches(topic))?;
