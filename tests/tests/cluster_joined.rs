@@ -125,6 +125,50 @@ fn an_import_adds_a_bridge_only_after_the_sessions_that_get_its_messages() -> io
     wait_until("the bridge is back", LIMIT, || Ok(cluster.run(0, &["bridges"])?.1.contains("centre")))
 }
 
+/// Starts two clusters of one node, each with a persistent session.
+fn two_nodes_apart<'a>(net: &'a Net, scratch: &TempDir) -> io::Result<Cluster<'a>> {
+    let mut cluster = Cluster::prepare(net, ClusterSetup { voters: 1, ..ClusterSetup::of(2)? }, scratch.path())?;
+    for (node, client_id) in ["stays", "archived"].into_iter().enumerate() {
+        cluster.launch_with_seeds(node, &[node])?;
+        wait_until("the node serves", LIMIT, || Ok(cluster.get(node, "/ready").is_ok_and(|(code, _)| code == 200)))?;
+        persistent(cluster.mqtt(node), client_id)?.disconnect()?;
+    }
+    Ok(cluster)
+}
+
+/// Archives the data of the second node of [`two_nodes_apart`], and imports it into the cluster of the first one.
+fn import_second_node(cluster: &mut Cluster) -> io::Result<()> {
+    meet(cluster)?;
+    wait_until("the archives exist", LIMIT, || Ok(archive(cluster, 1, &["create", "--yes"]).is_ok()))?;
+    wait_until("the node has joined", LIMIT, || Ok(cluster.run(1, &["client", "stays"])?.0 == Some(0)))?;
+    wait_until("the archives are imported", LIMIT, || Ok(archive(cluster, 1, &["import", "--metadata"]).is_ok()))
+}
+
+#[test]
+fn a_repeated_import_does_not_move_a_group_back() -> io::Result<()> {
+    let (net, scratch) = (Net::loopback(2), TempDir::new()?);
+    let mut cluster = two_nodes_apart(&net, &scratch)?;
+    let create = ["stream", "create", "t", "queued/#", "--max-size", "1MB"];
+    wait_until("the stream exists", LIMIT, || Ok(cluster.run(1, &create)?.0 == Some(0)))?;
+    let mut worker = Client::connect(cluster.mqtt(1), &Connect::clean(Level::V5, "worker"))?;
+    worker.subscribe("$share/stream:t:db/#", 1)?;
+    worker.disconnect()?;
+    publish(cluster.mqtt(1), "queued/1", "unread", false)?;
+    import_second_node(&mut cluster)?;
+
+    let list = cluster.run(1, &["stream", "list"])?.1;
+    let copy = list.split_whitespace().find(|word| word.starts_with("t-archived-")).expect(&list);
+    let waiting = || -> io::Result<Option<u64>> {
+        let shown: serde_json::Value = serde_json::from_str(&cluster.run(1, &["stream", "show", copy, "--json"])?.1)?;
+        Ok(shown["groups"][0]["waiting"].as_u64())
+    };
+    assert_eq!(waiting()?, Some(1));
+    assert_eq!(cluster.run(1, &["stream", "seek", copy, "db", "--to", "now", "--yes"])?.0, Some(0));
+    archive(&cluster, 1, &["import"])?;
+    assert_eq!(waiting()?, Some(0));
+    Ok(())
+}
+
 #[test]
 fn two_clusters_with_data_wait_for_an_operator_who_archives_one_and_imports_it() -> io::Result<()> {
     let (net, scratch) = (Net::loopback(4), TempDir::new()?);

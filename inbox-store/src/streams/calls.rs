@@ -63,7 +63,8 @@ impl InboxStore {
 impl SessionRange {
     /// Proposes a command until its outcome is known. Only imports are refused while the disk is full.
     pub(super) async fn change_stream(&self, change: &StreamCommand) -> Result<(), StreamError> {
-        let (command, is_import) = (command::stream(change), matches!(change, StreamCommand::Import(_)));
+        let is_import = matches!(change, StreamCommand::Import(_) | StreamCommand::Supplement(_));
+        let command = command::stream(change);
         let attempt = || match is_import {
             true => self.range.mutate(command.clone()),
             false => self.range.mutate_from_reserve(command.clone()),
@@ -376,8 +377,12 @@ impl<'a> Streams<'a> {
     /// # Errors
     /// Fails if the stream is in another stage, if an earlier piece is missing, or if the range can't store the piece.
     pub async fn import(self, piece: Piece) -> Result<(), StreamError> {
-        let import = || StreamCommand::Import(Box::new(piece.clone()));
-        self.change(&piece.stream, |_, partitions| partitions.contains(&piece.partition).then(import)).await
+        let import = |range: &SessionRange| match range.has_details() {
+            true => StreamCommand::Supplement(Box::new(piece.clone())),
+            false => StreamCommand::Import(Box::new(piece.clone())),
+        };
+        self.change(&piece.stream, |range, partitions| partitions.contains(&piece.partition).then(|| import(range)))
+            .await
     }
 
     /// Removes the workers of node processes that have ended, in the ranges that this node leads.

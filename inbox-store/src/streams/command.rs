@@ -113,4 +113,7 @@ pub(crate) enum StreamCommand {
         group: Group,
         skipped: BTreeMap<u8, u64>,
     },
+    /// Like [`Self::Import`], but keeps the positions that groups have already. Workers may have read the copy of an
+    /// archived stream before its import is repeated.
+    Supplement(Box<Piece>),
 }

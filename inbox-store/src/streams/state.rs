@@ -210,6 +210,9 @@ impl StreamsState {
                 Ok(Ok(()))
             }),
             C::Import(piece) => self.change(piece.stream.id, Stage::Restoring, |state| Ok(state.import(*piece, space))),
+            C::Supplement(piece) => {
+                self.change(piece.stream.id, Stage::Restoring, |state| Ok(state.supplement(*piece, space)))
+            }
         }
     }
 
@@ -434,6 +437,14 @@ impl StreamState {
             ledger.count(|stats| stats.skipped_unread += 1);
         }
         if next >= Some(offset) { Ok(()) } else { Err(Refusal::NotNext) }
+    }
+
+    fn supplement(&mut self, mut piece: Piece, space: &mut dyn KvSpace) -> Result<(), Refusal> {
+        let partition = piece.partition;
+        piece
+            .positions
+            .retain(|it| self.groups.get(&it.group).is_none_or(|own| !own.positions.contains_key(&partition)));
+        self.import(piece, space)
     }
 
     fn import(&mut self, piece: Piece, space: &mut dyn KvSpace) -> Result<(), Refusal> {
