@@ -170,6 +170,25 @@ fn a_repeated_import_does_not_move_a_group_back() -> io::Result<()> {
 }
 
 #[test]
+fn an_import_skips_a_bridge_that_would_take_the_remote_session_of_another_one() -> io::Result<()> {
+    let (net, scratch, centre) = (Net::loopback(2), TempDir::new()?, Node::start_default()?);
+    let mut cluster = two_nodes_apart(&net, &scratch)?;
+    let file = scratch.path().join("centre.yml");
+    fs::write(
+        &file,
+        format!("{{remote: {{url: 'mqtt://{}', clientId: site}}, topics: [{{topic: up}}]}}", centre.mqtt()),
+    )?;
+    for (node, name) in ["kept", "rival"].into_iter().enumerate() {
+        let set = ["bridges", "set", name, &file.to_string_lossy()];
+        wait_until("the bridge is set", LIMIT, || Ok(cluster.run(node, &set)?.0 == Some(0)))?;
+    }
+    import_second_node(&mut cluster)?;
+    let told = archive(&cluster, 1, &["import", "--metadata"])?;
+    assert!(told.contains("skipped bridge \"rival\" with its client id"), "{told}");
+    Ok(())
+}
+
+#[test]
 fn two_clusters_with_data_wait_for_an_operator_who_archives_one_and_imports_it() -> io::Result<()> {
     let (net, scratch) = (Net::loopback(4), TempDir::new()?);
     let mut cluster = apart(&net, &scratch)?;

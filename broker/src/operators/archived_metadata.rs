@@ -34,10 +34,24 @@ fn page(tables: Tables<'_>, after: Option<&Key>) -> Result<Vec<(Key, Row)>, KvEr
     Ok(Vec::new())
 }
 
+/// Returns the definition in a row, if it is that of a bridge.
+fn bridge_in(key: &Key, row: &Row) -> Option<Definition> {
+    if key.table != Table::Bridges {
+        return None;
+    }
+    Definition::read(&key.name, &serde_json::from_str(&row.value).ok()?).ok()
+}
+
+/// Returns whether a row is a bridge that would take the remote session of one that the cluster has.
+fn competes(draft: &mut Draft<'_>, key: &Key, row: &Row) -> bool {
+    let Some(new) = bridge_in(key, row) else { return false };
+    let others = draft.peek_all(Table::Bridges, &key.tenant);
+    others.iter().filter_map(|(key, row)| bridge_in(key, row)).any(|other| other.competes_with(&new))
+}
+
 /// Returns the tenant of a row. That of a bridge is in its definition, not in its key.
 fn tenant_of(key: &Key, row: &Row) -> TenantId {
-    let bridge = || Definition::read(&key.name, &serde_json::from_str(&row.value).ok()?).ok();
-    (key.table == Table::Bridges).then(bridge).flatten().map_or_else(|| key.tenant.clone(), |it| it.session.tenant)
+    bridge_in(key, row).map_or_else(|| key.tenant.clone(), |it| it.session.tenant)
 }
 
 /// Adds the rows that are absent, except to deleted tenants. Returns their names, and those of conflicting rows.
@@ -49,6 +63,8 @@ fn add_absent(draft: &mut Draft<'_>, rows: &[(Key, Row)]) -> (Vec<String>, Vec<S
             if existing.value != row.value || existing.until != row.until {
                 conflicts.push(name);
             }
+        } else if competes(draft, key, row) {
+            conflicts.push(format!("{name} with its client id at the remote broker"));
         } else if refuse_if_deleted(draft, &tenant_of(key, row)).is_ok() {
             draft.put(key.clone(), row.value.clone(), row.until);
             added.push(name);
