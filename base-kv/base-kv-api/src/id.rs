@@ -73,6 +73,12 @@ impl RangeId {
         self.lineage & !0xff
     }
 
+    /// Returns whether two ranges of a store were created by the same cluster. Their lineages have the same upper half.
+    #[must_use]
+    pub fn shares_cluster_with(self, other: Self) -> bool {
+        self.lineage >> 32 == other.lineage >> 32
+    }
+
     /// Returns the id that this range has after a recovery from a lost majority at time `at`. The recovery creates a
     /// new Raft group, so the id contains a new number (`epoch`). The new number is higher than the present one, and
     /// higher than `above`. If two surviving replicas each recover the range at the same moment, their new groups get

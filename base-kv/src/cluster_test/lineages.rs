@@ -1,8 +1,8 @@
 //! Tests two halves of a cluster that each created the same range before they found each other.
 
-use super::harness::{Cluster, command, soon, until};
-use crate::ExecuteError;
-use base_kv_api::balance::{ReplicaView, Role};
+use super::harness::{Cluster, Journal, SOON, command, soon, until, with_learner};
+use crate::{ExecuteError, RangeSpec};
+use base_kv_api::balance::{Command, ReplicaView, Role};
 use base_kv_api::{ApplyCx, Coproc, KvError, KvRead, KvSpace, Met, MutateError, OtherLineage, RangeClient, RangeId};
 use base_types::NodeId;
 use bytes::Bytes;
@@ -322,5 +322,21 @@ async fn an_archive_that_shares_its_beginning_with_the_range_is_not_imported() {
     let refused = soon(cluster.node(leader).import_archive(archives[0].replica, Vec::new(), |_| true)).await;
     assert!(matches!(&refused, Err(ExecuteError::Unfit { .. })), "{refused:?}");
     assert!(refused.unwrap_err().to_string().contains("hermod archive export"));
+    cluster.shutdown().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_node_accepts_no_replica_of_another_cluster_although_it_lacks_that_range() {
+    let cluster = Cluster::with_range(2, SOON, 8).await;
+    cluster.execute(0, Command::CreateRanges { ids: [8].into() }).await.unwrap();
+    soon(cluster.range(0).ready()).await;
+    let single = RangeSpec { store: "inbox", id: 0 };
+    cluster.node(1).register(single, Box::new(Journal)).unwrap();
+    cluster.execute(1, Command::Bootstrap { id: 0 }).await.unwrap();
+    soon(cluster.node(1).client(single).ready()).await;
+
+    let added = cluster.execute(0, with_learner(1)(&cluster.view(0)).unwrap()).await;
+    assert!(matches!(added, Err(ExecuteError::Node { .. })), "{added:?}");
+    assert_eq!(cluster.node(1).replicas("inbox").len(), 1);
     cluster.shutdown().await;
 }

@@ -173,7 +173,7 @@ type Pair = (Arc<Replica>, RangeId);
 /// Returns whether two ranges of one store belong to the same cluster. If the store is spread over several ranges,
 /// these have different lineages with the same upper half ([`Inner::new_lineage`]).
 fn is_same_cluster(a: RangeId, b: RangeId) -> bool {
-    if a.id == b.id { a.lineage == b.lineage } else { a.lineage >> 32 == b.lineage >> 32 }
+    if a.id == b.id { a.lineage == b.lineage } else { a.shares_cluster_with(b) }
 }
 
 impl super::Host {
@@ -475,20 +475,29 @@ impl Inner {
         reopened
     }
 
+    /// Returns whether this node has replicas of a store, but none in the cluster that `range` belongs to.
+    pub(super) fn is_in_other_cluster(&self, store: &str, range: RangeId) -> bool {
+        let replicas: Vec<Arc<Replica>> = self.replicas.read().values().cloned().collect();
+        // A replica without a membership belongs to no cluster yet.
+        let joined: Vec<_> =
+            replicas.iter().filter(|it| it.store == store && it.membership().log_id().is_some()).collect();
+        !joined.is_empty() && !joined.iter().any(|replica| replica.range.shares_cluster_with(range))
+    }
+
     /// Returns whether this node has recently left the cluster that `range` belongs to, to join another cluster.
     pub(super) fn left_lately(&self, slots: &Slots, store: &str, range: RangeId) -> Result<bool, KvError> {
         let archived = slots.records.iter().filter(|record| record.state == State::Archived && record.store == store);
-        let Some(last) = archived.filter(|record| record.range.id == range.id).max_by_key(|record| record.counter)
-        else {
+        // The node may have had only other ranges of the store.
+        let Some(last) = archived.max_by_key(|record| (record.range.id == range.id, record.counter)) else {
             return Ok(false);
         };
         let note = Archived::find(&*self.shared.log, Slot(last.counter))?;
-        let left = note.filter(|note| note.successor.is_some_and(|successor| successor.lineage != range.lineage));
+        let left = note.filter(|note| note.successor.is_some_and(|successor| !is_same_cluster(successor, range)));
         let lately = left.is_some_and(|note| {
             let ago = Duration::from_millis(self.shared.clock.wall().since(note.at));
             ago < LEFT_LATELY
         });
-        Ok(lately && last.range.lineage == range.lineage)
+        Ok(lately && is_same_cluster(last.range, range))
     }
 
     /// Returns the reply for a node that compares the data of two clusters: the replicas on this node, and their

@@ -77,11 +77,6 @@ fn describe(division: Division) -> &'static str {
     }
 }
 
-/// Returns whether two ranges of the sessions belong to the same cluster, see `new_lineage` in `base-kv`.
-fn is_same_cluster(a: RangeId, b: RangeId) -> bool {
-    a.lineage >> 32 == b.lineage >> 32
-}
-
 /// Returns all replicas of the sessions that this node knows. Leaves out those without voters, which have not got the
 /// Raft log of their range yet.
 fn known(landscape: &Landscape) -> impl Iterator<Item = &ReplicaView> {
@@ -92,12 +87,12 @@ fn known(landscape: &Landscape) -> impl Iterator<Item = &ReplicaView> {
 /// there, or have moved.
 pub(super) fn moves(landscape: &Landscape) -> bool {
     let own = landscape.nodes.get(&landscape.me).and_then(|node| node.replicas.first()).map(|replica| replica.range);
-    let is_own = |replica: &&ReplicaView| own.is_none_or(|own| is_same_cluster(own, replica.range));
+    let is_own = |replica: &&ReplicaView| own.is_none_or(|own| own.shares_cluster_with(replica.range));
     let is_single = |replica: &ReplicaView| Division::of(replica.range.id) == Some(Division::Whole);
     let mut singles = known(landscape).filter(is_own).filter(|replica| is_single(replica));
     singles.any(|single| {
         let mut others = known(landscape).filter(|replica| !is_single(replica));
-        others.any(|other| is_same_cluster(single.range, other.range))
+        others.any(|other| single.range.shares_cluster_with(other.range))
     })
 }
 
@@ -112,7 +107,7 @@ fn division(landscape: &Landscape, present: Option<Division>) -> Option<Division
         .map(|replica| replica.range)
         .filter(|range| Division::Whole.ranges().contains(&range.id))
         .collect();
-    let of_range = |range: RangeId| match singles.iter().any(|single| is_same_cluster(*single, range)) {
+    let of_range = |range: RangeId| match singles.iter().any(|single| single.shares_cluster_with(range)) {
         true => Some(Division::Whole),
         false => Division::of(range.id),
     };
