@@ -350,7 +350,10 @@ impl Redirect {
             let has_replica = self.single.has_replica();
             let local = *known.borrow_and_update();
             chosen.mark_unchanged();
-            let serving = self.ranges.all().iter().find_map(|range| range.serving());
+            // A range of another cluster proves nothing about the single range of this one.
+            let single = self.single.lineage();
+            let is_own = |new: &SessionRange| new.lineage().zip(single).is_none_or(|(a, b)| a.shares_cluster_with(b));
+            let serving = self.ranges.all().iter().find_map(|range| range.serving().filter(|_| is_own(range)));
             let spreading = match has_replica || !is_expected || serving.is_some() {
                 true => local.filter(|_| has_replica),
                 false => self.single.ask_spreading().await.unwrap_or(last),

@@ -535,6 +535,22 @@ async fn a_promotion_takes_the_sessions_back_to_the_single_range_although_a_repl
 }
 
 #[tokio::test]
+async fn a_serving_range_of_another_cluster_does_not_end_the_move() {
+    let cluster = Cluster::new();
+    *cluster.ids[0].lock() = Some(RangeId { id: 0, lineage: 1 << 32, epoch: 1 });
+    *cluster.ids[1].lock() = Some(RangeId { id: 8, lineage: 2 << 32, epoch: 1 });
+    let (store, foreign) = (&cluster.stores[0], &cluster.new_ranges()[0]);
+    foreign.fill(1, CREATION).await.unwrap();
+    foreign.step(1, Step::Seal, 0).await.unwrap();
+    foreign.step(1, Step::Serve, CREATION).await.unwrap();
+    assert!(foreign.serving().is_some());
+    // This makes the node look at its ranges again.
+    store.use_chosen_ranges(UNUSED);
+    settle().await;
+    assert_eq!(store.newly_chosen_ranges().await, None);
+}
+
+#[tokio::test]
 async fn a_will_that_was_queued_before_the_move_is_not_queued_again() {
     let cluster = Cluster::new();
     let (watcher, dead) = (name_in(0), name_in(1));
