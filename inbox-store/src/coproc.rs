@@ -200,6 +200,11 @@ impl Coproc for InboxCoproc {
         self.shared.tell_spreading(None);
     }
 
+    /// Forgets the move that this replica has seen. The data that replaces it may still be in the single range.
+    fn on_archived(&mut self) {
+        self.shared.tell_spreading(None);
+    }
+
     /// Ends the connections of this node. If the group has lost the end of a queue, new messages get numbers that a
     /// connection has read already, and it would skip them.
     fn on_other_group(&mut self) {

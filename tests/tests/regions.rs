@@ -322,3 +322,32 @@ fn a_node_that_missed_two_promotions_does_not_import_its_archived_sessions() -> 
         Ok(text.contains("it is unknown which of the archive's writes"))
     })
 }
+
+#[test]
+fn the_sessions_move_again_after_the_promotion_of_a_region_that_missed_their_move() -> io::Result<()> {
+    let (net, scratch) = (Net::loopback(4), TempDir::new()?);
+    let setup = ClusterSetup { moves_sessions: true, ..ClusterSetup::of(3)? };
+    let mut cluster = Cluster::prepare(&net, setup, scratch.path())?;
+    let spread = |cluster: &Cluster<'_>| {
+        until_says(cluster, 0, "balancer set RangeSplitBalancer fromNodes=3 --store inbox", true, "")?;
+        wait_until("the sessions have moved", LIMIT, || {
+            let status = cluster.run(0, &["status"])?.1;
+            Ok(status.contains("8 of 8 ranges serve") && !status.contains("spreading"))
+        })
+    };
+    (0..3).try_for_each(|node| launch(&mut cluster, node, "region=east"))?;
+    cluster.wait_whole(LIMIT)?;
+    until_says(&cluster, 0, "region switch east", true, "region east: active")?;
+    launch(&mut cluster, 3, "region=west")?;
+    until_says(&cluster, 3, "region", true, " s behind")?;
+    cluster.kill(3)?;
+    spread(&cluster)?;
+
+    (0..3).try_for_each(|node| cluster.kill(node))?;
+    launch(&mut cluster, 3, "region=west")?;
+    until_says(&cluster, 3, "region promote west --yes", true, "")?;
+    (0..3).try_for_each(|node| launch(&mut cluster, node, "region=east"))?;
+    until_says(&cluster, 0, "archive list", true, "inbox range 8@")?;
+    until_says(&cluster, 3, "region switch east", true, "region east: active")?;
+    spread(&cluster)
+}

@@ -52,6 +52,10 @@ pub trait Coproc: Send + 'static {
     /// no longer needed: if the node gets another replica, [`Coproc::reset`] rebuilds them.
     fn on_removed(&mut self) {}
 
+    /// Runs when this replica is stopped for archiving, possibly more than once. Its state may not hold for the data
+    /// that replaces it. [`Coproc::reset`] runs when the node starts a replica of the range again.
+    fn on_archived(&mut self) {}
+
     /// Runs when this node changes to another Raft group of the range, such as a recovered one, and has no replica
     /// before or after the change. The new group may lack data that this node has read, and no [`Coproc::reset`] shows
     /// which.

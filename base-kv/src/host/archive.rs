@@ -217,8 +217,9 @@ impl Inner {
     /// entries may have been acknowledged.
     pub(super) async fn complete(&self, replica: &Arc<Replica>) {
         let (replica, data) = (Arc::clone(replica), Arc::clone(&self.shared.data));
-        let (range, id) = (replica.range, replica.id);
+        let (range, id, machine) = (replica.range, replica.id, Arc::clone(&replica.machine));
         let completed = off_thread(move || replica.complete().and_then(|()| data.flush())).await;
+        machine.on_archived();
         if let Err(error) = completed.map_err(joined).flatten() {
             tracing::warn!(%range, replica = %id, %error, "could not apply the last log entries to an archived replica, so its archive lacks them");
         }

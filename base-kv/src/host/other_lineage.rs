@@ -401,6 +401,8 @@ impl Inner {
                 client.part();
             }
             replica.stop("this node is joining another cluster").await;
+            // The node may turn to the other cluster's ranges before the archives are written.
+            replica.machine.on_archived();
         }
         let archived = match self.save(&pairs, at_most).await {
             Ok(None) => self.write_down_left(&mut slots, &pairs, cause).await.map_err(ExecuteError::from),

@@ -351,6 +351,11 @@ impl Machine {
         self.coproc.lock().on_removed();
     }
 
+    /// Notifies the coprocessor that this replica is stopped for archiving.
+    pub(crate) fn on_archived(&self) {
+        self.coproc.lock().on_archived();
+    }
+
     /// Waits until enough entries were applied that the data should be flushed and the Raft log purged.
     pub(crate) async fn purge_due(&self) {
         while !self.is_purge_due() {
