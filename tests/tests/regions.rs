@@ -312,12 +312,17 @@ fn a_node_that_missed_two_promotions_does_not_import_its_archived_sessions() -> 
     until_says(&cluster, 0, "region promote east --yes", true, "")?;
 
     launch_slow(&mut cluster, 1, "east")?;
-    until_says(&cluster, 1, "archive list", true, "inbox range 8@")?;
-    let listed = cluster.run(1, &["archive", "list"])?.1;
+    expect_refused_import(&cluster, 1)
+}
+
+/// Checks that a node refuses to import its archive of session range 8.
+fn expect_refused_import(cluster: &Cluster<'_>, node: usize) -> io::Result<()> {
+    until_says(cluster, node, "archive list", true, "inbox range 8@")?;
+    let listed = cluster.run(node, &["archive", "list"])?.1;
     let archive = listed.lines().find_map(|line| Some(line.split_once("  inbox range 8@")?.0)).expect(&listed);
     // A range without a leader gives another reason.
     wait_until("the import is refused", LIMIT, || {
-        let (code, text) = cluster.run(1, &["archive", "import", archive])?;
+        let (code, text) = cluster.run(node, &["archive", "import", archive])?;
         assert_ne!(code, Some(0), "{text}");
         Ok(text.contains("it is unknown which of the archive's writes"))
     })
@@ -349,5 +354,7 @@ fn the_sessions_move_again_after_the_promotion_of_a_region_that_missed_their_mov
     (0..3).try_for_each(|node| launch(&mut cluster, node, "region=east"))?;
     until_says(&cluster, 0, "archive list", true, "inbox range 8@")?;
     until_says(&cluster, 3, "region switch east", true, "region east: active")?;
+    // Range 0 has the sessions of these archives too.
+    expect_refused_import(&cluster, 0)?;
     spread(&cluster)
 }

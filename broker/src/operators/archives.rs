@@ -244,7 +244,10 @@ impl Nodes {
         // After the move to eight ranges, only the host lists the single one.
         let mut present = inbox.lineages();
         present.extend(self.host.replicas(SESSIONS).iter().map(|replica| replica.range));
-        let is_own = present.iter().any(|range| range.lineage == from.lineage);
+        // A promotion that has continued the single range leaves no range with the lineage of a new one.
+        let is_related = archive.fork != Fork::Disjoint && present.iter().any(|it| it.shares_cluster_with(from));
+        let is_own = present.iter().any(|range| range.lineage == from.lineage)
+            || is_related && !self.began_empty(0, archive).await;
         let has_moved = from.id == 0 && inbox.is_spread();
         if !is_own || began_anew && (!has_moved || self.began_empty(0, archive).await) {
             return Ok(None);
