@@ -4,7 +4,7 @@
 use super::Host;
 use super::record::State;
 use crate::off_thread::off_thread;
-use crate::raft::{LogStore, Slot};
+use crate::raft::{Applied, LogStore, Slot, applied_key};
 use crate::range::Shared;
 use base_kv_api::recovery::{Archive, OwnWrites};
 use base_kv_api::{KvError, ReplicaId};
@@ -39,28 +39,18 @@ impl Host {
         counted.map_err(|error| KvError { doing: "read the Raft log of an archive", cause: error.to_string() })?
     }
 
-    /// Returns the time of an archived replica's last write, or `None` if its Raft log has no write any more.
+    /// Returns the time of the last write in an archived replica's data, or `None` if it has no data.
     ///
     /// # Errors
-    /// Fails if the Raft log of the replica can't be read.
+    /// Fails if the data of the replica can't be read.
     pub async fn last_write(&self, archive: &Archive) -> Result<Option<WallMs>, KvError> {
-        let (slot, shared) = (Slot(archive.replica.counter), self.inner.shared.clone());
-        let found = off_thread(move || last_stamp(&shared, slot)).await;
-        found.map_err(|error| KvError { doing: "read the Raft log of an archive", cause: error.to_string() })?
+        let (slot, data) = (Slot(archive.replica.counter), Arc::clone(&self.inner.shared.data));
+        let failed = |cause: String| KvError { doing: "read an archive", cause };
+        let found =
+            off_thread(move || data.get(&applied_key(slot))).await.map_err(|error| failed(error.to_string()))??;
+        let applied = found.map(Applied::decode).transpose().map_err(|error| failed(error.to_string()))?;
+        Ok(applied.map(|applied| applied.stamped))
     }
-}
-
-fn last_stamp(shared: &Shared, slot: Slot) -> Result<Option<WallMs>, KvError> {
-    let Shared { log, data, writer, .. } = shared.clone();
-    let log = LogStore::open(slot, log, data, writer, Arc::default())?;
-    let first = log.marks().1.map_or(0, |purged| purged.index + 1);
-    for index in (first..log.last().map_or(0, |last| last.index + 1)).rev() {
-        let entries = log.entries(index, index + 1)?;
-        if let Some(EntryPayload::Normal(proposal)) = entries.first().map(|entry| &entry.payload) {
-            return Ok(proposal.stamped().ok());
-        }
-    }
-    Ok(None)
 }
 
 fn count(shared: &Shared, slot: Slot, from: u64) -> Result<OwnWrites, KvError> {

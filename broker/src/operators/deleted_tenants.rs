@@ -42,8 +42,7 @@ impl Nodes {
     /// Returns a filter that knows all deletions that were committed before the call.
     pub(super) async fn tenant_filter(&self, archive: &Archive) -> Result<Arc<TenantFilter>, AskError> {
         self.learn_deletions().await?;
-        // The data of an archive may be readable although its log is damaged.
-        let last_write = self.host.last_write(archive).await.ok().flatten();
+        let last_write = self.host.last_write(archive).await.map_err(AskError::conflict)?;
         Ok(Arc::new(TenantFilter { view: Arc::clone(self.metadata.view()), last_write, found: Mutex::default() }))
     }
 
