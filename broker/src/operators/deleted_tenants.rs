@@ -2,6 +2,7 @@
 
 use super::Nodes;
 use crate::services::editor::{DELETED, deletion_of};
+use base_kv_api::RangeId;
 use base_kv_api::recovery::Archive;
 use base_types::{TenantId, WallMs};
 use management::AskError;
@@ -13,8 +14,8 @@ use std::sync::Arc;
 /// Chooses the tenants whose data one request imports.
 pub(super) struct TenantFilter {
     view: Arc<View>,
-    /// Time of the archive's last write, if it is known.
-    last_write: Option<WallMs>,
+    /// Time after which the archive has learned of no deletion, if it is known.
+    informed_until: Option<WallMs>,
     /// Tenants that were found so far, and whether their data is imported.
     found: Mutex<BTreeMap<TenantId, bool>>,
 }
@@ -34,8 +35,20 @@ impl TenantFilter {
     /// Returns whether a tenant is deleted, or has left its name to one that is younger than the archived data.
     fn was_deleted(&self, tenant: &TenantId) -> bool {
         let row = self.view.cached_row(&deletion_of(tenant));
-        row.is_some_and(|row| row.value == DELETED || self.last_write.is_none_or(|at| at <= row.changed))
+        row.is_some_and(|row| row.value == DELETED || self.informed_until.is_none_or(|at| at <= row.changed))
     }
+}
+
+/// Returns the time after which an archived replica of `range` has learned of no deletion. A replica that was cut off
+/// can have writes from after the recovery or promotion that has parted it from its `successor`.
+fn informed_until(last_write: WallMs, range: RangeId, successor: Option<RangeId>) -> WallMs {
+    let parted_at = match successor {
+        Some(successor) if successor.succeeds(&range) => successor.recovered_at(),
+        // The recovery was undone.
+        Some(successor) if range.succeeds(&successor) => range.recovered_at(),
+        _ => None,
+    };
+    parted_at.map_or(last_write, |at| at.min(last_write))
 }
 
 impl Nodes {
@@ -43,7 +56,8 @@ impl Nodes {
     pub(super) async fn tenant_filter(&self, archive: &Archive) -> Result<Arc<TenantFilter>, AskError> {
         self.learn_deletions().await?;
         let last_write = self.host.last_write(archive).await.map_err(AskError::conflict)?;
-        Ok(Arc::new(TenantFilter { view: Arc::clone(self.metadata.view()), last_write, found: Mutex::default() }))
+        let informed_until = last_write.map(|at| informed_until(at, archive.range, archive.successor));
+        Ok(Arc::new(TenantFilter { view: Arc::clone(self.metadata.view()), informed_until, found: Mutex::default() }))
     }
 
     /// Fails if the deletion of an admitted tenant has begun meanwhile, because it may have missed the imported data.
@@ -62,5 +76,21 @@ impl Nodes {
     async fn learn_deletions(&self) -> Result<(), AskError> {
         let why = "the route store has no quorum, so the import can't tell which tenants are deleted; try again";
         if self.metadata.store.catch_up().await { Ok(()) } else { Err(AskError::conflict(why)) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_replica_that_was_cut_off_has_learned_of_no_deletion_since_it_was_replaced() {
+        let (before, parted_at, after) = (WallMs(1_000), WallMs(2_000), WallMs(3_000));
+        let old = RangeId { id: 0, lineage: 1, epoch: 1 };
+        let new = old.recovered(parted_at, 0, 1);
+        assert_eq!(informed_until(after, old, Some(old.promoted(parted_at, 0, 1))), parted_at);
+        assert_eq!(informed_until(after, new, Some(old)), parted_at);
+        assert_eq!(informed_until(before, old, Some(new)), before);
+        assert_eq!(informed_until(after, old, Some(RangeId { lineage: 2, ..new })), after);
     }
 }
