@@ -419,6 +419,12 @@ fn an_import_skips_deleted_tenants_even_if_their_names_are_in_use_again() -> io:
         assert_eq!([has_session, has_stream, retained.contains("meter")], [is_imported; 3], "{tenant}");
         assert_eq!(told.contains(&format!("deleted tenant {tenant:?}")), !is_imported, "{told}");
     }
+
+    // The operator can import a tenant nevertheless, but only one that is enabled again.
+    for (tenant, is_imported) in [("gone", false), ("reused", true)] {
+        until_done(&cluster, &format!("archive import --reused-tenant {tenant}"))?;
+        assert_eq!(cluster.run(1, &["client", "device", "--tenant", tenant])?.0 == Some(0), is_imported, "{tenant}");
+    }
     Ok(())
 }
 

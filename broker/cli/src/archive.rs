@@ -55,6 +55,9 @@ enum Action {
         /// Also add the archived users, tokens, bans, settings and bridges that are absent, even removed ones
         #[arg(long)]
         metadata: bool,
+        /// Also import the data of this tenant, which was deleted and has been enabled again
+        #[arg(long, value_name = "TENANT")]
+        reused_tenant: Option<String>,
     },
     /// Print an archive's messages, one JSON object per line
     Export {
@@ -96,7 +99,7 @@ pub fn run_archive(args: &ArchiveArgs) -> Result<(), CliError> {
                 created.joins
             ))
         }
-        Action::Import { archives, metadata } => {
+        Action::Import { archives, metadata, reused_tenant } => {
             let (mut named, known) = (archives.clone(), read::<Archives>(node.get("/recovery/archives")?)?.archives);
             if named.is_empty() {
                 let replaced = known.iter().filter(|archive| archive.replaced);
@@ -113,7 +116,8 @@ pub fn run_archive(args: &ArchiveArgs) -> Result<(), CliError> {
                      afterwards",
                 );
             }
-            let (mut unfinished, mut with_metadata, mut skipped) = (Vec::new(), Vec::new(), BTreeSet::new());
+            let mut tenants = DeletedTenants { reused: reused_tenant.as_deref(), named: BTreeSet::new() };
+            let (mut unfinished, mut with_metadata) = (Vec::new(), Vec::new());
             for archive in named {
                 let listed = known.iter().find(|listed| listed.replica == archive);
                 if *metadata && listed.is_some_and(|listed| listed.store == "dist") {
@@ -122,7 +126,7 @@ pub fn run_archive(args: &ArchiveArgs) -> Result<(), CliError> {
                     output::line(format_args!(
                         "archive {archive} has users or settings, which only --metadata imports"
                     ))?;
-                } else if let Some(wills) = import(&node, &archive, String::new(), &mut skipped)? {
+                } else if let Some(wills) = import(&node, &archive, String::new(), &mut tenants)? {
                     unfinished.push((archive, wills));
                 } else {
                     output::line(format_args!("archive {archive} was imported"))?;
@@ -130,12 +134,12 @@ pub fn run_archive(args: &ArchiveArgs) -> Result<(), CliError> {
             }
             // A bridge starts at once, so its queue and the subscribers of its incoming topics must be there already.
             for archive in with_metadata {
-                import_metadata(&node, &archive, &mut skipped)?;
+                import_metadata(&node, &archive, &mut tenants)?;
                 output::line(format_args!("archive {archive} was imported"))?;
             }
             // Each session range has its own archive, and the subscribers of a will can be in any of them.
             for (archive, wills) in unfinished {
-                import(&node, &archive, wills, &mut skipped)?;
+                import(&node, &archive, wills, &mut tenants)?;
                 output::line(format_args!("archive {archive} was imported"))?;
             }
             Ok(())
@@ -178,15 +182,15 @@ fn import(
     node: &Node,
     archive: &str,
     mut after: String,
-    skipped: &mut BTreeSet<String>,
+    tenants: &mut DeletedTenants<'_>,
 ) -> Result<Option<String>, CliError> {
     let (mut parts, mut reported) = (0, Instant::now());
     let mut streams = BTreeSet::new();
     loop {
-        let path = format!("/recovery/archive/import?replica={}&after={}", escape(archive), escape(&after));
+        let path = format!("/recovery/archive/import?{}", tenants.query(archive, &after));
         let part: ImportedPart = read(node.post(&path, &Value::Null)?)?;
         parts += part.parts;
-        warn_of_skipped(part.skipped_tenants, skipped);
+        tenants.warn_of(part.skipped_tenants);
         for stream in part.streams.into_iter().filter(|stream| streams.insert(stream.clone())) {
             output::note(format_args!("archived stream messages go to the stream {stream}"));
         }
@@ -206,26 +210,41 @@ fn import(
     }
 }
 
-/// Names those of the skipped `tenants` that the command has not `named` yet.
-fn warn_of_skipped(tenants: Vec<String>, named: &mut BTreeSet<String>) {
-    for tenant in tenants.into_iter().filter(|tenant| named.insert(tenant.clone())) {
-        output::warn(format_args!(
-            "skipped the data of the deleted tenant {tenant:?}; `hermod archive export` prints its queued and retained \
-             messages"
-        ));
+/// Deleted tenants in the archives that one command imports.
+struct DeletedTenants<'a> {
+    /// Tenant that is imported nevertheless.
+    reused: Option<&'a str>,
+    /// Tenants that a warning has named.
+    named: BTreeSet<String>,
+}
+
+impl DeletedTenants<'_> {
+    /// Returns the query that imports a part of an archive.
+    fn query(&self, archive: &str, after: &str) -> String {
+        let reused = self.reused.map(|tenant| format!("&reusedTenant={}", escape(tenant))).unwrap_or_default();
+        format!("replica={}&after={}{reused}", escape(archive), escape(after))
+    }
+
+    fn warn_of(&mut self, skipped: Vec<String>) {
+        for tenant in skipped.into_iter().filter(|tenant| self.named.insert(tenant.clone())) {
+            output::warn(format_args!(
+                "skipped the data of the deleted tenant {tenant:?}; to import it, enable the tenant and name it with \
+                 --reused-tenant"
+            ));
+        }
     }
 }
 
-fn import_metadata(node: &Node, archive: &str, skipped: &mut BTreeSet<String>) -> Result<(), CliError> {
+fn import_metadata(node: &Node, archive: &str, tenants: &mut DeletedTenants<'_>) -> Result<(), CliError> {
     let mut next = Some(String::new());
     while let Some(after) = next {
-        let path = format!("/recovery/archive/import-metadata?replica={}&after={}", escape(archive), escape(&after));
+        let path = format!("/recovery/archive/import-metadata?{}", tenants.query(archive, &after));
         let part: ImportedMetadata = read(node.post(&path, &Value::Null)?)?;
         part.added.iter().try_for_each(|added| output::line(format_args!("added {added}")))?;
         for conflict in &part.conflicts {
             output::warn(format_args!("skipped {conflict}: the cluster has a different one"));
         }
-        warn_of_skipped(part.skipped_tenants, skipped);
+        tenants.warn_of(part.skipped_tenants);
         next = part.next;
     }
     Ok(())

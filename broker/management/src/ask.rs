@@ -168,9 +168,9 @@ questions! {
     /// Archives the data of the node's cluster, and lets the cluster join another one that the node has found.
     JoinOtherCluster -> CreatedArchives;
     /// Adds a part of an archive to the data.
-    ImportArchive(ArchivePart) -> ImportedPart;
+    ImportArchive(ArchiveImport) -> ImportedPart;
     /// Adds a part of the users, tokens, bans and settings in an archive, as far as they are absent.
-    ImportMetadata(ArchivePart) -> ImportedMetadata;
+    ImportMetadata(ArchiveImport) -> ImportedMetadata;
     /// Adds sessions and retained messages of another broker.
     Import(ForeignData) -> ImportResult;
     /// Deletes an archive.

@@ -41,9 +41,9 @@ pub use import::{ForeignData, ForeignMessage, ForeignSession, ForeignState, Impo
 pub use message::{Publish, Receiver, Receivers, RetainedMessage, RetainedPage, RetainedSearch, TopicLevel};
 pub use node::{ClientsToMove, ConfigValue, Listener, Moment, NodeFigures, NodeList, NodeSetup};
 pub use recovery::{
-    AcknowledgedLoss, Archive, ArchivePage, ArchivePart, ArchivedMessage, Archives, CreatedArchives, DeletedArchive,
-    ImportedMetadata, ImportedPart, RangeMember, RangeSurvey, Recovered, Recoveries, Surveys, ToRecover,
-    later_changes_lost,
+    AcknowledgedLoss, Archive, ArchiveImport, ArchivePage, ArchivePart, ArchivedMessage, Archives, CreatedArchives,
+    DeletedArchive, ImportedMetadata, ImportedPart, RangeMember, RangeSurvey, Recovered, Recoveries, Surveys,
+    ToRecover, later_changes_lost,
 };
 pub use region::{LastPromotion, Promotion, Region, Regions};
 pub(crate) use status::BalancerState;

@@ -10,7 +10,7 @@ use base_kv_api::KvError;
 use base_kv_api::recovery::Archive;
 use base_types::TenantId;
 use management::AskError;
-use management::model::{ArchivePart, ImportedMetadata};
+use management::model::{ArchiveImport, ImportedMetadata};
 use metadata_store::{Draft, Key, Row, Scope, Table, Tables};
 use mqtt_bridge::Definition;
 use parking_lot::Mutex;
@@ -86,7 +86,7 @@ impl Nodes {
     pub(super) async fn import_metadata(
         &self,
         editor: &Editor<'_>,
-        part: ArchivePart,
+        part: ArchiveImport,
     ) -> Result<ImportedMetadata, AskError> {
         let (archive, after) = (self.archive(&part.replica).await?, position(&part.after)?);
         let after: Option<Key> =
@@ -95,7 +95,7 @@ impl Nodes {
         // One change per request, so that a failure can't hide what was added before it.
         let size = |(key, row): &(Key, Row)| key.tenant.as_str().len() + key.name.len() + row.value.len();
         let rows = Editor::batches(&rows, size).next().unwrap_or_default();
-        let tenants = self.tenant_filter(&archive).await?;
+        let tenants = self.tenant_filter(&archive, part.reused_tenant).await?;
         let admitted: Vec<_> = rows.iter().filter(|(key, row)| tenants.admits(&tenant_of(key, row))).cloned().collect();
         let (added, conflicts) = editor.edit("import an archive", |draft| Ok(add_absent(draft, &admitted))).await?;
         let next = rows.last().map(|(key, _)| hex(&serde_json::to_vec(key).unwrap_or_default()));

@@ -12,7 +12,8 @@ use hermod_data_path::sessions::SESSIONS;
 use inbox_store::{ArchivePass, ArchivedPart, Division, WillHandling, archived_parts, export_queues, stream_pieces};
 use management::AskError;
 use management::model::{
-    self, ArchivePage, ArchivePart, ArchivedMessage, Archives, CreatedArchives, DeletedArchive, ImportedPart,
+    self, ArchiveImport, ArchivePage, ArchivePart, ArchivedMessage, Archives, CreatedArchives, DeletedArchive,
+    ImportedPart,
 };
 use parking_lot::Mutex;
 use retain_store::{export_retained, tenant_at};
@@ -109,9 +110,9 @@ impl Nodes {
     }
 
     /// Adds a part of an archive to the stores, without the data of deleted tenants.
-    pub(super) async fn import_archive(&self, part: ArchivePart) -> Result<ImportedPart, AskError> {
+    pub(super) async fn import_archive(&self, part: ArchiveImport) -> Result<ImportedPart, AskError> {
         let (found, after) = (self.archive(&part.replica).await?, position(&part.after)?);
-        let tenants = self.tenant_filter(&found).await?;
+        let tenants = self.tenant_filter(&found, part.reused_tenant).await?;
         let imported = self.import_part(found, after, &tenants).await;
         // A request that has failed may have added data too.
         self.check_admitted(&tenants).await?;

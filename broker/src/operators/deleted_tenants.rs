@@ -16,6 +16,8 @@ pub(super) struct TenantFilter {
     view: Arc<View>,
     /// Time after which the archive has learned of no deletion, if it is known.
     informed_until: Option<WallMs>,
+    /// Tenant whose archived data belongs to the present bearer of its name, as the operator has said.
+    reused: Option<String>,
     /// Tenants that were found so far, and whether their data is imported.
     found: Mutex<BTreeMap<TenantId, bool>>,
 }
@@ -35,7 +37,9 @@ impl TenantFilter {
     /// Returns whether a tenant is deleted, or has left its name to one that is younger than the archived data.
     fn was_deleted(&self, tenant: &TenantId) -> bool {
         let row = self.view.cached_row(&deletion_of(tenant));
-        row.is_some_and(|row| row.value == DELETED || self.informed_until.is_none_or(|at| at <= row.changed))
+        let is_younger = |since: WallMs| self.informed_until.is_none_or(|at| at <= since);
+        let is_chosen = self.reused.as_deref() == Some(tenant.as_str());
+        row.is_some_and(|row| row.value == DELETED || is_younger(row.changed) && !is_chosen)
     }
 }
 
@@ -53,11 +57,20 @@ fn informed_until(last_write: WallMs, range: RangeId, successor: Option<RangeId>
 
 impl Nodes {
     /// Returns a filter that knows all deletions that were committed before the call.
-    pub(super) async fn tenant_filter(&self, archive: &Archive) -> Result<Arc<TenantFilter>, AskError> {
+    pub(super) async fn tenant_filter(
+        &self,
+        archive: &Archive,
+        reused: Option<String>,
+    ) -> Result<Arc<TenantFilter>, AskError> {
         self.learn_deletions().await?;
         let last_write = self.host.last_write(archive).await.map_err(AskError::conflict)?;
         let informed_until = last_write.map(|at| informed_until(at, archive.range, archive.successor));
-        Ok(Arc::new(TenantFilter { view: Arc::clone(self.metadata.view()), informed_until, found: Mutex::default() }))
+        Ok(Arc::new(TenantFilter {
+            view: Arc::clone(self.metadata.view()),
+            informed_until,
+            reused,
+            found: Mutex::default(),
+        }))
     }
 
     /// Fails if the deletion of an admitted tenant has begun meanwhile, because it may have missed the imported data.

@@ -224,6 +224,18 @@ pub struct ArchivePart {
     pub after: String,
 }
 
+/// Part of an archive to import.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase", default)]
+pub struct ArchiveImport {
+    /// Name of the archive.
+    pub replica: String,
+    /// Value of `next` in the previous answer. If it is missing, the request applies to the first part.
+    pub after: String,
+    /// Tenant that was deleted and enabled again, and gets its archived data nevertheless.
+    pub reused_tenant: Option<String>,
+}
+
 /// Page of the messages in an archive.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ArchivePage {
