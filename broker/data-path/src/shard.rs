@@ -12,7 +12,8 @@
 //!    delays the delivery of a message that may be a repetition.
 //! 6. `acknowledge` answers the publisher with PUBACK or PUBREC once the stores have committed the message. `outcome`
 //!    combines the commits. `unanswered` keeps the order if the disk was full.
-//! 7. `inbox` reads the message from the stored queue of a persistent session.
+//! 7. `inbox` reads the message from the stored queue of a persistent session. If the client may not receive it,
+//!    `pass_on` gives it to another member of its shared subscription.
 //! 8. `flush` runs after the other ready tasks of the thread, and `write` passes the `outbox` of each receiver to its
 //!    transport.
 //!
@@ -66,6 +67,7 @@ mod outcome;
 mod pace;
 #[cfg(test)]
 mod partition_test;
+mod pass_on;
 mod pings;
 mod publish;
 mod quotas;

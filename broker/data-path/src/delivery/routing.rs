@@ -10,7 +10,7 @@ mod shares;
 
 pub(crate) use denials::{Denials, publisher_of};
 pub(crate) use groups::Picked;
-pub(crate) use redistribute::{Filters, Member, pass_on, pass_on_denied};
+pub(crate) use redistribute::{Filters, Member, Passing, pass_on, pass_on_denied};
 pub(crate) use shares::Shares;
 
 use crate::delivery::batch::BatchTarget;

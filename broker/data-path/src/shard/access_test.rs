@@ -382,6 +382,66 @@ async fn pass_job_from_a_to_b(cluster: &Cluster) -> Device {
     publisher
 }
 
+/// Lets the member `a` pass a job on to the connected member `b`, with an insert that has this fate. Returns both.
+async fn pass_job_with_fate(cluster: &Cluster, fate: Fate) -> (Device, Device) {
+    let mut publisher = cluster.connect(0, login(BOSS, clean(Version::V5, "publisher"))).await;
+    join_and_leave(cluster, DENIED_A_JOB, "a", "$share/group/jobs/#", QoS::AtLeastOnce).await;
+    publisher.publish(publish("jobs/x", "urgent", QoS::AtLeastOnce, 1)).await;
+    let mut allowed = cluster.connect(0, login(ANN_WITH_TOKEN, persistent(Version::V5, "b"))).await;
+    allowed.subscribe_all(["$share/group/jobs/#", "end"], QoS::AtLeastOnce).await;
+    let inboxes = &cluster.members[0].to_inboxes;
+    inboxes.doom("urgent", fate);
+    let denied = cluster.connect(0, login(DENIED_A_JOB, persistent(Version::V5, "a"))).await;
+    until("the job is passed on", || inboxes.has_come()).await;
+    (denied, allowed)
+}
+
+#[tokio::test]
+async fn a_denied_job_stays_queued_until_the_next_member_has_it() {
+    let cluster = start_with_tokens(1, Division::Whole).await;
+    let (mut denied, mut allowed) = pass_job_with_fate(&cluster, Fate::Late).await;
+    let Member { node, to_inboxes, .. } = &cluster.members[0];
+    // The queue is read again for this message.
+    denied.subscribe("own", QoS::AtLeastOnce).await;
+    allowed.publish(publish("own", "own", QoS::AtLeastOnce, 1)).await;
+    denied.unacknowledged().await;
+    // A removal would be committed before this subscription.
+    denied.subscribe("other", QoS::AtLeastOnce).await;
+    assert_eq!(node.inbox.stats().queued_messages, 2);
+    to_inboxes.release().await;
+    assert_eq!(allowed.payload().await, "urgent");
+    until("the job has left both queues", || node.inbox.stats().queued_messages == 1).await;
+}
+
+#[tokio::test]
+async fn a_denied_job_is_passed_on_again_if_the_insert_fails() {
+    let cluster = start_with_tokens(1, Division::Whole).await;
+    let (_denied, mut allowed) = pass_job_with_fate(&cluster, Fate::Lost).await;
+    let node = &cluster.members[0].node;
+    assert_eq!(allowed.payload().await, "urgent");
+    until("the job has left both queues", || node.inbox.stats().queued_messages == 0).await;
+    assert_eq!(node.metrics.node().dropped.get(counters::UNAVAILABLE), 0);
+}
+
+#[tokio::test]
+async fn a_denied_job_is_passed_on_once_if_its_member_leaves_during_the_insert() {
+    let cluster = start_with_tokens(1, Division::Whole).await;
+    let (mut denied, mut allowed) = pass_job_with_fate(&cluster, Fate::Late).await;
+    denied.send(Packet::Disconnect(Default::default())).await;
+    denied.closed().await;
+    // A detach that does not wait would be committed before this subscription.
+    allowed.subscribe("other", QoS::AtLeastOnce).await;
+    cluster.members[0].to_inboxes.release().await;
+    assert_eq!(allowed.payload().await, "urgent");
+    let mut denied = cluster.connect(0, login(DENIED_A_JOB, persistent(Version::V5, "a"))).await;
+    denied.subscribe("own", QoS::AtLeastOnce).await;
+    let mut publisher = cluster.connect(0, login(BOSS, clean(Version::V5, "publisher"))).await;
+    publisher.publish(publish("own", "own", QoS::AtLeastOnce, 1)).await;
+    assert_eq!(denied.payload().await, "own");
+    publisher.publish(publish("end", "end", QoS::AtLeastOnce, 2)).await;
+    assert_eq!(allowed.payload().await, "end");
+}
+
 #[tokio::test]
 async fn a_denied_job_does_not_return_to_a_member_that_was_denied_it() {
     let cluster = start_with_tokens(1, Division::Whole).await;

@@ -160,7 +160,7 @@ impl Shard {
 
     /// Drops messages that wait for a client in memory, if the access rules no longer allow the client to receive them.
     /// Messages of a shared subscription go to other members of the group. Returns whether there were such messages.
-    fn drop_denied(&self, conn: &mut Conn) -> bool {
+    fn drop_denied(self: &Rc<Self>, conn: &mut Conn) -> bool {
         // If the client has just lost its access, the check for that change disconnects it.
         let Some(permissions) = conn.identity.permissions_if_admitted(&self.node.access) else { return false };
         let (stored, live) = conn.session.remove_denied(|topic| permissions.may_receive(topic));

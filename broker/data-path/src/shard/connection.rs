@@ -6,6 +6,7 @@ use super::attach::Attachment;
 use super::detach::WillTarget;
 use super::latest::Latest;
 use super::login::Identity;
+use super::pass_on::PassingOn;
 use super::publish::Publishing;
 use super::read::Input;
 use super::report::Report;
@@ -84,6 +85,7 @@ pub(super) struct Rare {
     /// Undelivered messages of the ended session, for the other members of its shared subscriptions.
     pub(super) unfinished: Option<Unfinished>,
     pub(super) shares: Shares,
+    pub(super) passing_on: Option<Box<PassingOn>>,
 }
 
 /// State of the transport: open, or a stage of its closing.

@@ -82,9 +82,14 @@ impl Shard {
             conn.rare().discard_will = Some(discard_will);
             has_disconnected
         });
+        let passing_on = conn.rare.as_ref().and_then(|rare| rare.passing_on.as_deref());
+        let passed_on = passing_on.map(|passing_on| Box::pin(passing_on.finish()));
         let (shard, detaching) = (Rc::clone(self), self.detaching.token());
         self.releasing.borrow_mut().entry(me).or_default();
         super::SHARD.spawn_local(async move {
+            if let Some(passed_on) = passed_on {
+                passed_on.await;
+            }
             if let Some(differences) = differences {
                 Box::pin(shard.correct_later(differences)).await;
             }

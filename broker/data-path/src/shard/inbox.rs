@@ -1,10 +1,10 @@
 //! Reads the stored message queue of a persistent session, and records which messages were sent and acknowledged.
 
 use super::Shard;
-use super::connection::Conn;
+use super::connection::{Conn, Rare};
 use super::takeover::taken_over;
 use crate::delivery::live::SessionRef;
-use crate::delivery::routing::{Filters, pass_on_denied};
+use crate::delivery::routing::Filters;
 use crate::records::counters;
 use base_types::ClientKey;
 use inbox_api::{Commit, Entry, InboxError, InboxFuture, SessionVersion, WillFate};
@@ -151,24 +151,26 @@ impl Shard {
         let Some(permissions) = conn.identity.permissions_if_admitted(&self.node.access) else {
             return ControlFlow::Break(conn.access_is_withdrawn());
         };
-        let latest = &mut conn.rare.get_or_insert_default().latest;
+        let Rare { latest, passing_on, .. } = &mut **conn.rare.get_or_insert_default();
         let unread = latest.record_read(last);
         let (mut unwanted, mut denied) = (Vec::new(), Vec::new());
         entries.retain_mut(|entry| {
             // Only an unwanted message is read again, until its removal is committed. Another member may have it by
             // now, so it stays unwanted even if the rules have changed.
             if entry.seq < unread {
-                unwanted.push(entry.seq);
+                if !passing_on.as_ref().is_some_and(|passing_on| passing_on.keeps(entry.seq)) {
+                    unwanted.push(entry.seq);
+                }
                 return false;
             }
-            let is_allowed = permissions.may_receive(&entry.message.topic);
-            if !is_allowed {
+            if !permissions.may_receive(&entry.message.topic) {
                 denied.push(entry.clone());
                 let (wall, topic) = (self.node.clock.wall(), &entry.message.topic);
                 self.trace_denied(wall, &id.tenant, Some(&id.client), Some(topic), "delivery");
+                return false;
             }
             let is_resent = entry.seq < conn.attachment.resent_below;
-            let is_wanted = is_allowed && (is_resent || self.record_entry(latest, entry));
+            let is_wanted = is_resent || self.record_entry(latest, entry);
             if !is_wanted {
                 unwanted.push(entry.seq);
             }
@@ -176,29 +178,16 @@ impl Shard {
         });
         self.follow_latest(conn.me, latest);
         self.count_dropped(counters::NOT_AUTHORIZED, self.pass_on_entries(conn, &denied));
-        if !unwanted.is_empty() {
-            self.remove_entries(id, version, unwanted);
-        }
+        self.remove_entries(id, version, unwanted);
         if entries.is_empty() { ControlFlow::Continue(last + 1) } else { ControlFlow::Break(Event::Fetched(entries)) }
-    }
-
-    /// Gives queued messages that the client may not receive to other members of their shared subscriptions. Returns
-    /// how many messages count as dropped.
-    pub(super) fn pass_on_entries(&self, conn: &Conn, denied: &[Entry]) -> u64 {
-        if denied.is_empty() {
-            return 0;
-        }
-        let Some((id, version)) = conn.inbox() else { return denied.len() as u64 };
-        let (filters, sent_upto) = (Filters::parse(&conn.subscriptions.filters), conn.attachment.resent_below);
-        denied
-            .iter()
-            .map(|entry| pass_on_denied(&self.node, &id, version.incarnation, &filters, entry, sent_upto))
-            .sum()
     }
 
     /// Removes messages from the stored queue of a session without sending them: the access rules deny them, or the
     /// client already has the same or newer messages.
-    fn remove_entries(&self, id: &ClientKey, version: SessionVersion, entries: Vec<u64>) {
+    pub(super) fn remove_entries(&self, id: &ClientKey, version: SessionVersion, entries: Vec<u64>) {
+        if entries.is_empty() {
+            return;
+        }
         let committed = self.node.inbox.commit(id, version, Commit { done: entries, ..Commit::default() });
         let client = id.client.clone();
         super::SHARD.spawn_local(async move {

@@ -245,10 +245,18 @@ impl Withdrawal<'_> {
             from = last.seq + 1;
             entries
                 .retain(|entry| any_matches(denied, &entry.message.topic) && !any_matches(kept, &entry.message.topic));
-            let done = entries.iter().map(|entry| entry.seq).collect();
+            let (passings, lost): (Vec<_>, Vec<u64>) =
+                entries.iter().map(|entry| pass_on(node, &id.tenant, &filters, entry)).unzip();
+            let (mut done, mut result) = (Vec::new(), Ok(()));
+            for mut passing in passings {
+                match passing.settle().await {
+                    Ok(()) => done.push(passing.seq),
+                    Err(error) => result = Err(error),
+                }
+            }
             node.inbox.commit(id, *version, Commit { done, ..Commit::default() }).await?;
-            let lost: u64 = entries.iter().map(|entry| pass_on(node, &id.tenant, &filters, entry)).sum();
-            shard.count_dropped(counters::NOT_AUTHORIZED, lost);
+            shard.count_dropped(counters::NOT_AUTHORIZED, lost.iter().sum());
+            result?;
             tokio::task::coop::consume_budget().await;
         }
     }

@@ -306,15 +306,13 @@ impl Session {
 
     /// Removes the messages that wait in memory and whose topic `is_allowed` refuses, and returns them: those from the
     /// stored queue, and the others. The broker calls this when the access rules have changed, and
-    /// [`Event::Queued`](crate::Event::Queued) afterwards.
+    /// [`Event::Queued`](crate::Event::Queued) afterwards. It must remove the former from the stored queue itself.
     pub fn remove_denied(&mut self, is_allowed: impl Fn(&TopicName) -> bool) -> (Vec<Entry>, Vec<Arc<Message>>) {
         let (mut stored, mut live) = (Vec::new(), Vec::new());
         if let Some(inbox) = &mut self.inbox {
-            let InboxLink { commits, puller, .. } = &mut **inbox;
-            puller.ready.retain(|entry| {
+            inbox.puller.ready.retain(|entry| {
                 let is_allowed = is_allowed(&entry.message.topic);
                 if !is_allowed {
-                    commits.gathered.done.push(entry.seq);
                     stored.push(entry.clone());
                 }
                 is_allowed

@@ -8,10 +8,11 @@
 use crate::delivery::node::Node;
 use crate::delivery::routing::Picked;
 use crate::delivery::routing::denials::{Denials, with_denial};
+use crate::delivery::routing::groups::Sent;
 use crate::records::counters;
-use base_types::{ClientKey, QoS, SharedFilter, SubscriptionFilter, TenantId, TopicFilter, TopicName};
+use base_types::{ClientKey, Message, QoS, SharedFilter, SubscriptionFilter, TenantId, TopicFilter, TopicName};
 use bytestring::ByteString;
-use inbox_api::{Entry, Groups, InboxError, InboxReceiver, Insert, InsertOutcome, Origin, copy_number};
+use inbox_api::{Entry, Groups, InboxError, InboxFuture, InboxReceiver, Insert, InsertOutcome, Origin, copy_number};
 use std::collections::HashSet;
 use std::sync::Arc;
 
@@ -90,12 +91,74 @@ fn for_each_group(
     lost
 }
 
-/// Gives an unsent message that a client will not get to other members of its shared subscriptions. Returns how many
-/// messages count as dropped.
-pub(crate) fn pass_on(node: &Arc<Node>, tenant: &TenantId, filters: &Filters, entry: &Entry) -> u64 {
-    for_each_group(node, tenant, filters, entry, 0, |group, _| {
-        node.deliver_to_group(tenant, &group, &entry.message, &[])
-    })
+/// Queued message on its way from a session that lives on to other members of its shared subscriptions. It must stay
+/// in its queue until [`Self::is_done`], because the other queues may be in other ranges.
+#[must_use]
+pub(crate) struct Passing {
+    pub(crate) seq: u64,
+    under_way: Vec<(SharedCopy, InboxFuture<Vec<InsertOutcome>>)>,
+    failed: Vec<SharedCopy>,
+}
+
+/// Copy of a message for one shared subscription.
+struct SharedCopy {
+    group: Arc<SharedFilter>,
+    message: Arc<Message>,
+}
+
+impl Passing {
+    fn of(entry: &Entry) -> Self {
+        Self { seq: entry.seq, under_way: Vec::new(), failed: Vec::new() }
+    }
+
+    pub(crate) fn is_done(&self) -> bool {
+        self.under_way.is_empty() && self.failed.is_empty()
+    }
+
+    /// Waits for the inserts into the queues of the other members.
+    pub(crate) async fn settle(&mut self) -> Result<(), InboxError> {
+        let mut result = Ok(());
+        for (copy, inserted) in std::mem::take(&mut self.under_way) {
+            if let Err(error) = inserted.await {
+                self.failed.push(copy);
+                result = Err(error);
+            }
+        }
+        result
+    }
+
+    /// Chooses members again for the copies whose inserts have failed. Returns how many found none.
+    pub(crate) fn repeat(&mut self, node: &Arc<Node>, tenant: &TenantId) -> u64 {
+        let mut lost = 0;
+        for copy in std::mem::take(&mut self.failed) {
+            let picked = node.pick_member(tenant, &copy.group, &copy.message, &[]);
+            lost += u64::from(!self.send(node, tenant, picked, copy));
+        }
+        lost
+    }
+
+    /// Sends a copy to the chosen member. Returns whether there was one.
+    fn send(&mut self, node: &Arc<Node>, tenant: &TenantId, picked: Option<Picked>, copy: SharedCopy) -> bool {
+        match node.send_to_member(picked, tenant, &copy.group, &copy.message, &[]) {
+            Sent::ToNobody => false,
+            Sent::Directly => true,
+            Sent::ToQueue(inserted) => {
+                self.under_way.push((copy, inserted));
+                true
+            }
+        }
+    }
+}
+
+/// Sends an unsent message that a client will not get to other members of its shared subscriptions. Also returns how
+/// many messages count as dropped.
+pub(crate) fn pass_on(node: &Arc<Node>, tenant: &TenantId, filters: &Filters, entry: &Entry) -> (Passing, u64) {
+    let mut passing = Passing::of(entry);
+    let lost = for_each_group(node, tenant, filters, entry, 0, |group, _| {
+        let picked = node.pick_member(tenant, &group, &entry.message, &[]);
+        passing.send(node, tenant, picked, SharedCopy { group, message: Arc::clone(&entry.message) })
+    });
+    (passing, lost)
 }
 
 /// Like [`pass_on`], for a queued message that the client of a persistent session may not receive. Messages below the
@@ -107,17 +170,19 @@ pub(crate) fn pass_on_denied(
     filters: &Filters,
     entry: &Entry,
     sent_upto: u64,
-) -> u64 {
-    let (tenant, message) = (&id.tenant, &entry.message);
-    for_each_group(node, tenant, filters, entry, sent_upto, |group, _| {
+) -> (Passing, u64) {
+    let (tenant, message, mut passing) = (&id.tenant, &entry.message, Passing::of(entry));
+    let lost = for_each_group(node, tenant, filters, entry, sent_upto, |group, _| {
         // Routing leaves out a member whose rules it knows, for as long as they deny the message.
         if !node.may_receive(tenant, &id.client, incarnation, &message.topic) {
-            return node.deliver_to_group(tenant, &group, message, &[]);
+            let picked = node.pick_member(tenant, &group, message, &[]);
+            return passing.send(node, tenant, picked, SharedCopy { group, message: Arc::clone(message) });
         }
         let Some(message) = with_denial(message, &id.client, incarnation) else { return false };
         let picked = node.pick_except(tenant, &group, &message, &[], &Denials::of(&message));
-        node.deliver_to_member(picked, tenant, &group, &Arc::new(message), &[])
-    })
+        passing.send(node, tenant, picked, SharedCopy { group, message: Arc::new(message) })
+    });
+    (passing, lost)
 }
 
 /// Ended persistent session, which may have left messages of shared subscriptions.
