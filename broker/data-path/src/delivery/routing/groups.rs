@@ -340,6 +340,27 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn clean_and_persistent_members_take_turns_at_the_messages_of_an_ended_session() {
+        let cluster = Cluster::start(1).await;
+        let mut leaving = cluster.connect(0, persistent(Version::V5, "leaving")).await;
+        leaving.subscribe("$share/g/jobs", QoS::AtLeastOnce).await;
+        let mut live = cluster.connect(0, clean(Version::V5, "live")).await;
+        for _ in 0..8 {
+            live.publish(publish("jobs", "job", QoS::AtLeastOnce, 1)).await;
+        }
+        let mut stored = cluster.connect(0, persistent(Version::V5, "stored")).await;
+        for member in [&mut live, &mut stored] {
+            member.subscribe("$share/g/jobs", QoS::AtLeastOnce).await;
+        }
+        cluster.connect(0, clean(Version::V5, "leaving")).await;
+        for member in [&mut live, &mut stored] {
+            for _ in 0..4 {
+                assert_eq!(member.payload().await, "job");
+            }
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_member_of_two_shared_subscriptions_passes_a_message_on_to_both() {
         for connect in [clean(Version::V5, "leaving"), persistent(Version::V5, "leaving")] {
             let cluster = Cluster::start(1).await;

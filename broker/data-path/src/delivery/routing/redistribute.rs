@@ -271,7 +271,7 @@ impl Member {
             Some(Picked::Inbox(member)) => {
                 (node.inbox_receiver(&tenant, group, member, &message).into_iter().collect(), None)
             }
-            Some(Picked::Live(_) | Picked::Node(_)) => (Vec::new(), Some(group.clone())),
+            Some(picked @ (Picked::Live(_) | Picked::Node(_))) => (Vec::new(), Some((picked, group.clone()))),
             None => (Vec::new(), None),
         };
         let is_taken = live.is_some() || !receivers.is_empty();
@@ -285,9 +285,9 @@ impl Member {
                 return Ok(Outcome::MemberGone);
             }
             let is_first = !outcomes.contains(&InsertOutcome::Repeated);
-            if let Some(group) = live.filter(|_| is_first) {
+            if let Some((picked, group)) = live.filter(|_| is_first) {
                 // The queue of the ended session no longer has the message, so no client gets it twice.
-                return Ok(if node.deliver_to_group(&tenant, &group, &message, &[]) {
+                return Ok(if node.deliver_to_member(Some(picked), &tenant, &group, &message, &[]) {
                     Outcome::PassedOn
                 } else {
                     Outcome::Lost
