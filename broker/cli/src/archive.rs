@@ -259,9 +259,10 @@ fn render(Archives { archives }: &Archives) -> String {
         let behind = own.map_or(String::new(), |own| match own {
             (0, true) => "; the current data contains all of its writes".to_owned(),
             _ if archive.fork_unknown => "; the current data may lack any of its writes".to_owned(),
+            (0, false) => "; the current data may lack some of its writes".to_owned(),
             (1, true) => "; the current data lacks 1 of its writes".to_owned(),
             (writes, true) => format!("; the current data lacks {writes} of its writes"),
-            (writes, false) => format!("; the current data lacks more than {writes} of its writes"),
+            (writes, false) => format!("; the current data lacks at least {writes} of its writes"),
         });
         let size = match archive.bytes >> 20 {
             0 => "less than 1 MiB".to_owned(),
@@ -277,6 +278,16 @@ fn render(Archives { archives }: &Archives) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_list_shows_an_inexact_number_of_writes_as_a_lower_bound() {
+        let listed = |writes| {
+            let archive = Archive { own_writes: Some(writes), own_writes_exact: Some(false), ..Archive::default() };
+            render(&Archives { archives: vec![archive] })
+        };
+        assert!(listed(0).contains("may lack some of its writes"), "{}", listed(0));
+        assert!(listed(2).contains("lacks at least 2 of its writes"), "{}", listed(2));
+    }
 
     #[test]
     fn the_list_shows_which_archives_have_users_or_settings() {
