@@ -4,7 +4,7 @@ use backup_file::{Block, Reader, Record, SettingKind, records};
 use hermod_tests::lab::{Cluster, ClusterSetup, Net};
 use hermod_tests::released::{self, KINDS};
 use hermod_tests::wire::{self, AckKind, Connect, Incoming, Level};
-use hermod_tests::{Client, Message, Node, wait_until};
+use hermod_tests::{Client, Message, Node, NodeSetup, free_port, wait_until};
 use rustix::process::Signal;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
@@ -461,7 +461,7 @@ fn a_backup_without_sessions_is_restored_neither_twice_nor_into_its_origin() -> 
 #[test]
 fn a_node_that_awaits_a_restore_accepts_clients_only_after_it_and_also_after_a_restart() -> io::Result<()> {
     let (_old, file) = backed_up_pump()?;
-    let port = hermod_tests::free_port()?;
+    let port = free_port()?;
     let bridge = format!("-Dbridges={{new: {{remote: {{url: 'mqtt://127.0.0.1:{port}'}}, topics: [{{topic: a}}]}}}}");
     let arguments = vec!["-DstateStoreConfig.awaitRestore=true".to_owned(), bridge];
     let (net, scratch) = (Net::loopback(1), TempDir::new()?);
@@ -580,6 +580,18 @@ fn two_backups_to_one_file_at_once_leave_one_complete_backup() -> io::Result<()>
     assert!(first.status.success(), "{first:?}");
     assert!(run(&other, &["backup", "check", &file])?.contains("1 session with 1 waiting message"));
     assert_eq!(fs::read_dir(scratch.path())?.count(), 1);
+    Ok(())
+}
+
+#[test]
+fn the_check_of_a_backup_names_no_cluster_that_has_no_name() -> io::Result<()> {
+    let (port, scratch) = (free_port()?, TempDir::new()?);
+    let top = format!("clusterConfig: {{host: 127.0.0.1, port: {port}, seedEndpoints: '127.0.0.1:{port}'}}");
+    let node = Node::start(NodeSetup { top, ..NodeSetup::default() })?;
+    let file = scratch.path().join("backup").display().to_string();
+    wait_until("the backup is made", LIMIT, || Ok(node.run(&["backup", "create", &file])?.0))?;
+    let checked = run(&node, &["backup", "check", &file])?;
+    assert!(checked.contains("is a complete backup from "), "{checked}");
     Ok(())
 }
 
@@ -811,7 +823,7 @@ fn a_restore_without_bridges_is_refused_if_it_would_start_a_bridge_of_the_config
 
 #[test]
 fn the_restored_queue_of_a_bridge_stays_when_another_tenants_bridge_with_its_name_is_removed() -> io::Result<()> {
-    let (scratch, port) = (TempDir::new()?, hermod_tests::free_port()?);
+    let (scratch, port) = (TempDir::new()?, free_port()?);
     let path = |name: &str| scratch.path().join(name).display().to_string();
     let start = |tenant: &str| -> io::Result<Node> {
         let keys = format!("{{tenant: {tenant}, remote: {{url: 'mqtt://127.0.0.1:{port}'}}, topics: [{{topic: a}}]}}");

@@ -97,10 +97,10 @@ impl BackupArgs {
                 let (head, totals) = file::check(file)?;
                 warn_of_gaps(&head);
                 output::line(format_args!(
-                    "{} is {} backup of {} from {}: {}",
+                    "{} is {} backup{} from {}: {}",
                     file.display(),
                     if head.without_quorum { "an undamaged" } else { "a complete" },
-                    shown(&head.cluster),
+                    if head.cluster.is_empty() { String::new() } else { format!(" of {}", shown(&head.cluster)) },
                     date(head.at_millis),
                     content(&totals)
                 ))
