@@ -605,6 +605,23 @@ fn real_clients_read_as_a_group_with_both_kinds_of_session() -> io::Result<()> {
 }
 
 #[test]
+fn a_deleted_tenant_gets_a_stream_only_from_a_restore() -> io::Result<()> {
+    let (node, scratch) = (node()?, tempfile::TempDir::new()?);
+    let file = scratch.path().join("acme.backup");
+    let create = |name| node.run(&["stream", "create", name, "dev/#", "--max-size", "1MB", "--tenant", "acme"]);
+    assert!(create("old")?.0);
+    run(&node, &format!("backup create {} --tenant acme", file.display()))?;
+    run(&node, "tenant delete acme --yes")?;
+    let (is_created, why) = create("new")?;
+    assert!(!is_created && why.contains("was deleted"), "{why}");
+    run(&node, &format!("restore {} --tenant acme", file.display()))?;
+    run(&node, "stream show old --tenant acme")?;
+    run(&node, "tenant unset acme Enabled")?;
+    assert!(create("new")?.0);
+    Ok(())
+}
+
+#[test]
 fn the_configuration_creates_the_stream_of_a_deleted_tenant_only_when_it_is_enabled_again() -> io::Result<()> {
     let top = "streams: {acme/t: {topics: 'dev/#'}, last: {topics: 'dev/#'}}\n".to_owned();
     let mut node = Node::start(NodeSetup { top, ..NodeSetup::default() })?;

@@ -3,6 +3,7 @@
 mod messages;
 
 use super::Nodes;
+use crate::services::editor::{DELETED, check_deletion, deletion_of};
 use crate::services::errors::{not_changed, refused};
 use crate::services::streams::existing;
 use base_types::{TenantId, WallMs};
@@ -120,6 +121,8 @@ impl Nodes {
         tenant: &TenantId,
         new: StreamSettings,
     ) -> Result<model::Stream, AskError> {
+        let is_deleted = self.metadata.view().cached_row(&deletion_of(tenant)).is_some_and(|row| row.value == DELETED);
+        check_deletion(is_deleted, tenant)?;
         Ok(self.changed(self.services.streams.create(tenant, &new.name, &wanted(&new)).await?).await)
     }
 

@@ -140,7 +140,12 @@ pub(crate) fn deletion_of(tenant: &TenantId) -> Key {
 
 /// Refuses a change that adds something to a deleted tenant, even if the deletion is committed while the change runs.
 pub(crate) fn refuse_if_deleted(draft: &mut Draft<'_>, tenant: &TenantId) -> Result<(), AskError> {
-    if draft.get(&deletion_of(tenant)).is_none_or(|row| row.value != DELETED) {
+    check_deletion(draft.get(&deletion_of(tenant)).is_some_and(|row| row.value == DELETED), tenant)
+}
+
+/// Refuses to add something to a tenant that `is_deleted`.
+pub(crate) fn check_deletion(is_deleted: bool, tenant: &TenantId) -> Result<(), AskError> {
+    if !is_deleted {
         return Ok(());
     }
     let (name, quoted) = (tenant.as_str(), shell(tenant.as_str()));
