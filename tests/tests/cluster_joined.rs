@@ -189,6 +189,21 @@ fn an_import_skips_a_bridge_that_would_take_the_remote_session_of_another_one() 
 }
 
 #[test]
+fn a_repeated_import_needs_no_quota_for_the_messages_that_it_has_added() -> io::Result<()> {
+    let (net, scratch) = (Net::loopback(2), TempDir::new()?);
+    let mut cluster = two_nodes_apart(&net, &scratch)?;
+    let create = ["stream", "create", "t", "queued/#", "--max-size", "3MB"];
+    wait_until("the stream exists", LIMIT, || Ok(cluster.run(1, &create)?.0 == Some(0)))?;
+    for number in 0..18 {
+        publish(cluster.mqtt(1), &format!("queued/{number}"), &"x".repeat(100_000), false)?;
+    }
+    import_second_node(&mut cluster)?;
+    let limit = ["tenant", "set", "default", "TotalPersistentSessionSpaceBytes=3MB"];
+    wait_until("the quota is set", LIMIT, || Ok(cluster.run(1, &limit)?.0 == Some(0)))?;
+    archive(&cluster, 1, &["import"]).map(drop)
+}
+
+#[test]
 fn two_clusters_with_data_wait_for_an_operator_who_archives_one_and_imports_it() -> io::Result<()> {
     let (net, scratch) = (Net::loopback(4), TempDir::new()?);
     let mut cluster = apart(&net, &scratch)?;

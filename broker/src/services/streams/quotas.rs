@@ -2,14 +2,15 @@
 //! messages.
 
 use super::StreamService;
-use base_types::TenantId;
+use crate::services::errors::{not_changed, refused};
+use base_types::{TenantId, TopicFilter};
 use hermod_data_path::tenants::quotas::Quota;
 use inbox_store::Catalog;
 use management::AskError;
 use management::words::size;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
-use stream_api::{Piece, Stage, Stream, StreamView, stored_size};
+use stream_api::{Cursor, Page, Piece, Read, Stage, Start, Stream, StreamView, stored_size};
 use tracing::warn;
 
 /// The last storage quota of each tenant that this process has compared with its streams.
@@ -96,10 +97,34 @@ impl StreamService {
         }
     }
 
+    /// Returns the offset of the next message in a partition, or 0 if the stream can't be read yet.
+    async fn end_of(&self, stream: &Stream, partition: u8) -> Result<u64, AskError> {
+        let read = Read {
+            stream: stream.id,
+            filter: TopicFilter::new("#".to_owned()).map_err(refused)?,
+            worker: None,
+            start: Start::Now,
+            cursors: vec![Cursor::new(partition)],
+            max_messages: 0,
+            max_bytes: 0,
+            waits: false,
+            ignores_filter: false,
+        };
+        let page = self.node.inbox.streams().read(stream, read).await.map_err(|error| not_changed(error.into()))?;
+        let Page::Parts(parts) = page else { return Ok(0) };
+        Ok(parts.first().and_then(|part| part.cursor.offset).unwrap_or(0))
+    }
+
     /// Refuses to add pieces to a restored or imported stream if the storage quota of its tenant has no room for them.
     pub(in crate::services) async fn check_copy(&self, copy: &Stream, pieces: &[Piece]) -> Result<(), AskError> {
         let Some(quota) = Quota::SessionBytes.limit(&self.node.tenants.settings(&copy.tenant)) else { return Ok(()) };
-        let added: u64 = pieces.iter().flat_map(|piece| &piece.records).map(|it| stored_size(&it.message)).sum();
+        let mut added = 0;
+        for pieces in pieces.chunk_by(|a, b| a.partition == b.partition) {
+            // A partition ignores the messages before its end.
+            let end = self.end_of(copy, pieces[0].partition).await?;
+            let new = pieces.iter().flat_map(|piece| &piece.records).filter(|record| record.offset >= end);
+            added += new.map(|record| stored_size(&record.message)).sum::<u64>();
+        }
         if added <= self.catalog().await?.room_left(&copy.tenant, quota) {
             return Ok(());
         }
@@ -121,7 +146,7 @@ mod tests {
     #[test]
     fn a_copy_takes_no_room_from_a_live_stream() {
         let (tenant, mut catalog) = (TenantId::default(), Catalog::default());
-        let filters = vec![base_types::TopicFilter::new("a/#".to_owned()).unwrap()];
+        let filters = vec![TopicFilter::new("a/#".to_owned()).unwrap()];
         for (name, filters, bytes, room) in [("t", filters, 700, 200), ("t-restored", Vec::new(), 600, 0)] {
             let settings = Settings { filters, max_bytes: 800, ..Settings::default() };
             let stream = successor(&catalog, (&tenant, name), StreamId::new(bytes), settings);
