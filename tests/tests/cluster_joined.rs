@@ -204,6 +204,26 @@ fn a_repeated_import_needs_no_quota_for_the_messages_that_it_has_added() -> io::
 }
 
 #[test]
+fn an_import_skips_the_queue_of_a_different_bridge_with_the_same_name() -> io::Result<()> {
+    let (net, scratch) = (Net::loopback(2), TempDir::new()?);
+    let centres = [Node::start_default()?, Node::start_default()?];
+    let mut cluster = two_nodes_apart(&net, &scratch)?;
+    let file = scratch.path().join("centre.yml");
+    for (node, name, centre) in [(0, "other", 0), (1, "other", 1), (0, "same", 0), (1, "same", 0)] {
+        let remote = format!("{{url: 'mqtt://{}', clientId: {name}{node}}}", centres[centre].mqtt());
+        fs::write(&file, format!("{{remote: {remote}, topics: [{{topic: up}}]}}"))?;
+        let set = ["bridges", "set", name, &file.to_string_lossy()];
+        wait_until("the bridge is set", LIMIT, || Ok(cluster.run(node, &set)?.0 == Some(0)))?;
+        let session = ["client", &format!("$bridge/{name}")];
+        wait_until("the bridge has its session", LIMIT, || Ok(cluster.run(node, &session)?.0 == Some(0)))?;
+    }
+    import_second_node(&mut cluster)?;
+    let told = archive(&cluster, 1, &["import"])?;
+    assert!(told.contains("skipped the queue of the bridge \"other\"") && !told.contains("\"same\""), "{told}");
+    Ok(())
+}
+
+#[test]
 fn two_clusters_with_data_wait_for_an_operator_who_archives_one_and_imports_it() -> io::Result<()> {
     let (net, scratch) = (Net::loopback(4), TempDir::new()?);
     let mut cluster = apart(&net, &scratch)?;

@@ -185,12 +185,18 @@ fn import(
     tenants: &mut DeletedTenants<'_>,
 ) -> Result<Option<String>, CliError> {
     let (mut parts, mut reported) = (0, Instant::now());
-    let mut streams = BTreeSet::new();
+    let (mut streams, mut bridges) = (BTreeSet::new(), BTreeSet::new());
     loop {
         let path = format!("/recovery/archive/import?{}", tenants.query(archive, &after));
         let part: ImportedPart = read(node.post(&path, &Value::Null)?)?;
         parts += part.parts;
         tenants.warn_of(part.skipped_tenants);
+        for bridge in part.skipped_bridges.into_iter().filter(|bridge| bridges.insert(bridge.clone())) {
+            output::warn(format_args!(
+                "skipped the queue of the bridge {bridge:?}: the cluster's bridge with this name has another remote \
+                 broker or other topics; `hermod archive export {archive}` prints the messages"
+            ));
+        }
         for stream in part.streams.into_iter().filter(|stream| streams.insert(stream.clone())) {
             output::note(format_args!("archived stream messages go to the stream {stream}"));
         }

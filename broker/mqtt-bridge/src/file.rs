@@ -112,6 +112,19 @@ impl Definition {
             && self.urls().iter().any(|url| other.urls().contains(url))
     }
 
+    /// Returns whether this bridge sends all outgoing topics of `other` to the same broker, under the same names.
+    #[must_use]
+    pub fn forwards_like(&self, other: &Self) -> bool {
+        let is_outgoing = |topic: &&Topic| topic.direction != Direction::In;
+        let is_kept = |old: &Topic| {
+            self.topics.0.iter().filter(is_outgoing).any(|new| {
+                new.topic == old.topic && new.local_prefix == old.local_prefix && new.remote_prefix == old.remote_prefix
+            })
+        };
+        self.urls().iter().any(|url| other.urls().contains(url))
+            && other.topics.0.iter().filter(is_outgoing).all(is_kept)
+    }
+
     /// Returns whether the node has to read a file, whose content it may send to the remote broker.
     #[must_use]
     pub fn names_files(&self) -> bool {

@@ -8,12 +8,13 @@ use crate::services::editor::{Editor, refuse_if_deleted};
 use crate::services::errors::refused;
 use base_kv_api::KvError;
 use base_kv_api::recovery::Archive;
-use base_types::TenantId;
+use base_types::{ClientKey, TenantId};
 use management::AskError;
 use management::model::{ArchiveImport, ImportedMetadata};
 use metadata_store::{Draft, Key, Row, Scope, Table, Tables};
 use mqtt_bridge::Definition;
 use parking_lot::Mutex;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// Maximum number of rows that one request reads.
@@ -100,6 +101,26 @@ impl Nodes {
         let (added, conflicts) = editor.edit("import an archive", |draft| Ok(add_absent(draft, &admitted))).await?;
         let next = rows.last().map(|(key, _)| hex(&serde_json::to_vec(key).unwrap_or_default()));
         Ok(ImportedMetadata { archive: part.replica, added, conflicts, skipped_tenants: tenants.skipped(), next })
+    }
+
+    /// Returns the bridges that would send the queue in an archive of another cluster elsewhere than their archived
+    /// namesakes did, with their sessions. Only the archived route store knows the definitions of these.
+    pub(super) async fn namesakes(&self, sessions: &Archive) -> Result<BTreeMap<String, ClientKey>, AskError> {
+        // In its own cluster, it is the same bridge, even if it was changed since.
+        if sessions.successor.is_none_or(|range| range.shares_cluster_with(sessions.range)) {
+            return Ok(BTreeMap::new());
+        }
+        let mut archives = self.host.archives().await.map_err(AskError::conflict)?;
+        archives.retain(|it| it.store == STORE && it.range.shares_cluster_with(sessions.range));
+        let Some(routes) = archives.into_iter().max_by_key(|it| it.at) else { return Ok(BTreeMap::new()) };
+        let rows =
+            self.read_tables(&routes, |tables| tables.page(&Scope::Table(Table::Bridges), None, ROWS_AT_ONCE)).await?;
+        let present = self.services.bridges.definitions();
+        let differs = |old: &Definition| {
+            present.get(&old.name).is_some_and(|new| new.session == old.session && !new.forwards_like(old))
+        };
+        let archived = rows.iter().filter_map(|(key, row)| bridge_in(key, row));
+        Ok(archived.filter(differs).map(|old| (old.name, old.session)).collect())
     }
 
     /// Reads the tables of an archive. They count as empty until their import is complete.

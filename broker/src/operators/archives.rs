@@ -136,8 +136,8 @@ impl Nodes {
                 || self.began_empty(found.range.id, &found).await;
         if let (SESSIONS, [IN_WILLS, after @ ..]) = (found.store.as_str(), &after[..]) {
             return match self.import_sessions(&found, ArchivePass::Wills, after.to_vec(), began_anew, tenants).await? {
-                (_, None) => self.import_streams(&found, Vec::new(), tenants).await,
-                (_, Some(next)) => {
+                (_, None, _) => self.import_streams(&found, Vec::new(), tenants).await,
+                (_, Some(next), _) => {
                     let next = Some(hex(&[&[IN_WILLS], &next[..]].concat()));
                     Ok(ImportedPart { archive, next, ..ImportedPart::default() })
                 }
@@ -147,13 +147,15 @@ impl Nodes {
         let filter = Arc::clone(tenants);
         let is_wanted = move |place: &[u8]| tenant_at(place).is_none_or(|tenant| filter.admits(&tenant));
         // Only the session store knows which form of its commands all nodes can read.
-        let (parts, next) = match (found.store == SESSIONS, began_anew) {
+        let (parts, next, skipped_bridges) = match (found.store == SESSIONS, began_anew) {
             (true, _) => self.import_sessions(&found, ArchivePass::Sessions, after, began_anew, tenants).await?,
             (false, true) => {
-                self.host.import_into_recreated(found.replica, after, is_wanted).await.map_err(AskError::conflict)?
+                let imported = self.host.import_into_recreated(found.replica, after, is_wanted).await;
+                imported.map(|(parts, next)| (parts, next, Vec::new())).map_err(AskError::conflict)?
             }
             (false, false) => {
-                self.host.import_archive(found.replica, after, is_wanted).await.map_err(AskError::conflict)?
+                let imported = self.host.import_archive(found.replica, after, is_wanted).await;
+                imported.map(|(parts, next)| (parts, next, Vec::new())).map_err(AskError::conflict)?
             }
         };
         // The imported sessions get new messages only once they have routes, which are added after the last part.
@@ -167,7 +169,8 @@ impl Nodes {
         }
         let wills_follow = next.is_none() && found.store == SESSIONS;
         let next = if wills_follow { Some(vec![IN_WILLS]) } else { next };
-        Ok(ImportedPart { archive, parts, next: next.map(|next| hex(&next)), wills_follow, ..ImportedPart::default() })
+        let next = next.map(|next| hex(&next));
+        Ok(ImportedPart { archive, parts, skipped_bridges, next, wills_follow, ..ImportedPart::default() })
     }
 
     /// Adds a part of the archived streams to copies of them.
@@ -194,8 +197,8 @@ impl Nodes {
         Ok(ImportedPart { archive: archive.replica.to_string(), streams, next, ..ImportedPart::default() })
     }
 
-    /// Adds a part of the archived sessions to the ranges of their clients. Returns the number of added items, and the
-    /// position after them.
+    /// Adds a part of the archived sessions to the ranges of their clients. Returns the number of added items, the
+    /// position after them, and the names of the bridges whose queues were left out.
     async fn import_sessions(
         &self,
         archive: &Archive,
@@ -203,7 +206,7 @@ impl Nodes {
         after: Vec<u8>,
         began_anew: bool,
         tenants: &TenantFilter,
-    ) -> Result<(usize, Option<Vec<u8>>), AskError> {
+    ) -> Result<(usize, Option<Vec<u8>>, Vec<String>), AskError> {
         let only = self.importable_ranges(archive, began_anew).await?;
         if pass == ArchivePass::Sessions && after.is_empty() {
             self.host.check_archive(archive.replica).await.map_err(AskError::conflict)?;
@@ -220,11 +223,20 @@ impl Nodes {
         read.await.map_err(AskError::conflict)?;
         let mut parts = std::mem::take(&mut *found.lock());
         parts.iter_mut().filter_map(ArchivedPart::will_message_mut).for_each(tie_to_username);
-        let progress = (parts.len(), parts.last().map(|last| last.place.clone()));
+        let (count, next) = (parts.len(), parts.last().map(|last| last.place.clone()));
         if let Some(ranges) = only {
             parts.retain(|part| ranges.contains(&self.node.inbox.number_of(&part.client)));
         }
         parts.retain(|part| tenants.admits(&part.client.tenant));
+        let mut skipped_bridges = Vec::new();
+        if parts.iter().any(|part| part.client.client.is_bridge()) {
+            for (name, session) in self.namesakes(archive).await? {
+                if parts.iter().any(|part| part.client == session) {
+                    parts.retain(|part| part.client != session);
+                    skipped_bridges.push(name);
+                }
+            }
+        }
         let with_wills = parts.iter().filter_map(|part| Some(part.will()?.0.clone())).collect();
         let connected = self.services.backups.connected(with_wills).await;
         for part in &mut parts {
@@ -235,7 +247,7 @@ impl Nodes {
             }
         }
         self.node.inbox.adopt(&parts).await.map_err(AskError::conflict)?;
-        Ok(progress)
+        Ok((count, next, skipped_bridges))
     }
 
     /// Returns the ranges that may get sessions from an archive of this cluster, because they began without them.

@@ -109,7 +109,7 @@ impl Bridges {
     }
 
     /// Returns all bridges by their names. Those in the file win.
-    fn definitions(&self) -> BTreeMap<String, Definition> {
+    pub(crate) fn definitions(&self) -> BTreeMap<String, Definition> {
         let rows = self.view.cached(&Scope::Table(Table::Bridges)).into_iter();
         let shared = rows.filter_map(|(key, row)| read(&key.name, &row.value));
         let all = shared.filter(|bridge| !bridge.names_files()).chain(self.in_file.iter().cloned());

@@ -291,6 +291,9 @@ pub struct ImportedPart {
     /// Names of the streams that got archived messages.
     #[serde(default)]
     pub streams: Vec<String>,
+    /// Bridges whose queues were left out, because the cluster has a different bridge with the same name.
+    #[serde(default, rename = "skippedBridges")]
+    pub skipped_bridges: Vec<String>,
     /// Tenants whose data was left out, because they were deleted.
     #[serde(default, rename = "skippedTenants")]
     pub skipped_tenants: Vec<String>,
