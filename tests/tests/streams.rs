@@ -606,7 +606,7 @@ fn real_clients_read_as_a_group_with_both_kinds_of_session() -> io::Result<()> {
 
 #[test]
 fn a_deleted_tenant_gets_a_stream_only_from_a_restore() -> io::Result<()> {
-    let (node, scratch) = (node()?, tempfile::TempDir::new()?);
+    let (node, scratch) = (node()?, TempDir::new()?);
     let file = scratch.path().join("acme.backup");
     let create = |name| node.run(&["stream", "create", name, "dev/#", "--max-size", "1MB", "--tenant", "acme"]);
     assert!(create("old")?.0);
