@@ -381,7 +381,8 @@ impl Redirect {
                 }
                 (Some(Division::Spread), Some(given)) => {
                     let since = *given_since.get_or_insert_with(Instant::now);
-                    let proof = proof.filter(|new| has_replica && is_expected && new.creation != 0);
+                    // A step waits for the next replica of the single range, which may belong to another cluster.
+                    let proof = proof.filter(|new| has_replica && single.is_some() && is_expected && new.creation != 0);
                     let may_empty = since.elapsed() >= EMPTY_AFTER && !self.keeps_single.load(Ordering::Relaxed);
                     // A range without a majority must not keep this node from the others.
                     let _ = timeout(ARRIVAL_WAIT, self.finish(given, proof, may_empty)).await;

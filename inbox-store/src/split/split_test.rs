@@ -447,6 +447,11 @@ async fn a_recovered_single_range_learns_again_that_its_sessions_have_moved() {
     cluster.until_spread(0).await;
     let single = leader.whole.only().unwrap();
     let is_given = || single.follow_spreading().borrow().is_some_and(|spreading| spreading.stage.is_given());
+    settle().await;
+    assert!(!is_given(), "this node has no replica of the single range, so it may be joining another cluster");
+    *cluster.ids[0].lock() = Some(RangeId { id: 0, lineage: 1, epoch: 1 });
+    // This makes the node look at its ranges again.
+    leader.use_chosen_ranges(CREATION);
     eventually(|| is_given().then_some(())).await;
     assert_eq!(single.has_given().await, Ok(true));
 }
