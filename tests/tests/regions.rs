@@ -319,12 +319,14 @@ fn a_node_that_missed_two_promotions_does_not_import_its_archived_sessions() -> 
 fn expect_refused_import(cluster: &Cluster<'_>, node: usize) -> io::Result<()> {
     until_says(cluster, node, "archive list", true, "inbox range 8@")?;
     let listed = cluster.run(node, &["archive", "list"])?.1;
-    let archive = listed.lines().find_map(|line| Some(line.split_once("  inbox range 8@")?.0)).expect(&listed);
-    // A range without a leader gives another reason.
+    let archive = listed.lines().find_map(|line| Some(line.split_once("  inbox range 8@")?.0));
+    let archive = archive.ok_or_else(|| io::Error::other(listed.clone()))?;
+    // A range without a leader gives another reason. Whether the overlap is known depends on whether gossip still
+    // tells the node of the first promotion.
     wait_until("the import is refused", LIMIT, || {
         let (code, text) = cluster.run(node, &["archive", "import", archive])?;
         assert_ne!(code, Some(0), "{text}");
-        Ok(text.contains("it is unknown which of the archive's writes"))
+        Ok(text.contains("an import would duplicate"))
     })
 }
 
