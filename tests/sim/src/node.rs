@@ -34,7 +34,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 pub(crate) const STORES: [&str; 3] = ["dist", SESSIONS, "retain"];
 pub(crate) const SESSIONS: &str = "inbox";
@@ -43,6 +43,8 @@ const PORT: u16 = 7000;
 const TIMEOUT: Duration = Duration::from_secs(8);
 /// Interval at which the leader of a store looks for routes and sessions that dead nodes left behind.
 const REAP_EVERY: Duration = Duration::from_millis(500);
+/// Time after its start at which a node removes the stream workers of nodes that it has not met, as in the broker.
+const ABSENT_AFTER: Duration = Duration::from_secs(10);
 const OBSERVE_EVERY: Duration = Duration::from_millis(20);
 
 /// Running node of the simulated cluster.
@@ -333,7 +335,7 @@ impl Node {
     /// Removes the routes to dead nodes, and marks the sessions of their clients as disconnected. Only the leader of
     /// each store does so.
     async fn reap(self: Rc<Self>) {
-        let mut members = self.cluster.members();
+        let (mut members, start) = (self.cluster.members(), Instant::now());
         loop {
             tokio::select! {
                 changed = members.changed() => if changed.is_err() { return },
@@ -355,8 +357,9 @@ impl Node {
                     self.world.trace(format_args!("disconnected the sessions of dead node {run:?}: {outcome:?}"));
                 }
             }
+            let is_absent = |run: NodeRun| start.elapsed() > ABSENT_AFTER && now.get(run.node).is_none();
             // A failure is repeated in the next round.
-            let _ = self.inbox.streams().evict(|run| gone(&run)).await;
+            let _ = self.inbox.streams().evict(|run| gone(&run) || is_absent(run)).await;
         }
     }
 
