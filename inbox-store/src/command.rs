@@ -28,7 +28,7 @@ use crate::transfer::adoption::Part;
 use base_types::wire::{Reader, WireError, put_prefixed, put_varint};
 use base_types::{ClientKey, Incarnation, NodeId, NodeRun, PacketId, SubscriptionFilter, SubscriptionOptions, WallMs};
 use bytes::{BufMut, Bytes};
-use inbox_api::{Attach, Commit, Detach, Freeing, InboxReceiver, SessionVersion, WillFate};
+use inbox_api::{Attach, Commit, Detach, Freeing, Giver, InboxReceiver, SessionVersion, WillFate};
 
 const FORMAT: u8 = 1;
 
@@ -80,6 +80,8 @@ const RESUME_EXPIRY: u8 = 31;
 const NUMBER_RECOVERED: u8 = 32;
 const WILL_RULES: u8 = 33;
 const LOSSLESS: u8 = 34;
+/// [`ASSIGN`] for a [`Giver::Connected`].
+const ASSIGN_CONNECTED: u8 = 35;
 
 /// First format version of the Raft log with [`DEFER_WILLS`] and [`RESUME_EXPIRY`].
 pub(crate) const RESTORE_END_FORMAT: u32 = 5;
@@ -101,6 +103,8 @@ pub(crate) const FREEING_FORMAT: u32 = 5;
 pub(crate) const EXTENDED_FORMAT: u32 = 5;
 /// First format version of the Raft log with [`WILL_RULES`].
 pub(crate) const WILL_RULES_FORMAT: u32 = 5;
+/// First format version of the Raft log with commands of a [`Giver::Connected`].
+pub(crate) const GIVING_FORMAT: u32 = 5;
 
 /// Decoded command that changes persistent sessions.
 #[derive(Clone, Debug)]
@@ -229,10 +233,9 @@ pub(crate) enum Command {
     },
     /// Stores the packet id of a QoS 2 message with receivers in several ranges, and assigns a number to the message.
     Number(NumberCommand),
-    /// Chooses the receiver of a message that an ended session has left, unless another one than `gone` was chosen
-    /// before.
+    /// Chooses the receiver of a message that a session gives away, unless another one than `gone` was chosen before.
     Assign {
-        incarnation: u64,
+        giver: Giver,
         seq: u64,
         gone: u64,
         receiver: Option<InboxReceiver>,
@@ -641,10 +644,8 @@ impl Command {
             SWEEP => Self::Sweep { incarnation: r.varint()?, max: r.varint()? },
             NUMBER => Self::Number(read_number(None, &mut r)?),
             NUMBER_RECOVERED => Self::Number(read_number(Some(WallMs(r.varint()?)), &mut r)?),
-            ASSIGN => {
-                let (incarnation, seq, gone, receiver) = read_assign(&mut r)?;
-                Self::Assign { incarnation, seq, gone, receiver }
-            }
+            ASSIGN => read_assign(Giver::Ended(r.varint()?), &mut r)?,
+            ASSIGN_CONNECTED => read_assign(Giver::Connected(read_version(&mut r)?), &mut r)?,
             FORGET => Self::Forget { sources: read_forget(&mut r)? },
             LOSSLESS => Self::Lossless(Lossless::decode(&mut r)?),
             STEP => {

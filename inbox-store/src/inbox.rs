@@ -3,6 +3,7 @@
 
 use crate::corrupt;
 use crate::fetched::Account;
+use crate::leaving::Leaving;
 use crate::ledger::{Ledger, TenantUsage};
 use crate::oldest::{OldEntry, Oldest};
 use crate::schema::body::BodyId;
@@ -44,6 +45,7 @@ pub(crate) struct Inbox {
     pub(crate) released: VecDeque<Released>,
     /// QoS 2 messages from the client whose packet ids it has not released by PUBREL yet.
     pub(crate) inbound: BTreeMap<PacketId, Inbound>,
+    pub(crate) leaving: Leaving,
     pub(crate) subscriptions: SubscriptionCount,
     /// Newest messages of the queue, kept in memory. Present only while the client is connected to this node.
     pub(crate) tail: Option<Box<Tail>>,
@@ -79,6 +81,7 @@ impl Inbox {
             saved_next: Seqs::default().next(),
             released: VecDeque::new(),
             inbound: BTreeMap::new(),
+            leaving: Leaving::default(),
             subscriptions: SubscriptionCount::default(),
             tail: None,
             oldest: None,
@@ -187,6 +190,7 @@ impl Inbox {
             },
         };
         self.seqs.remove(seq);
+        self.leaving.forget(self.incarnation(), seq..seq + 1, space);
         self.discount(1, cost, u64::from(body.is_some()), ledger);
         space.delete(&key);
         match body {
@@ -249,6 +253,7 @@ impl Inbox {
         }
         let shared = accounts.iter().filter(|account| account.body.is_some()).count() as u64;
         self.seqs.add_gap(run.start, run.end);
+        self.leaving.forget(self.incarnation(), run, space);
         self.discount(count, accounts.iter().map(|account| account.cost).sum(), shared, ledger);
         space.delete_range(&keys.start..&keys.end);
         for Account { cost, body, .. } in accounts {

@@ -30,6 +30,7 @@ mod coproc;
 mod fetched;
 mod inbox;
 mod index;
+mod leaving;
 mod ledger;
 mod limits;
 mod oldest;

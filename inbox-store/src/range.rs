@@ -184,6 +184,7 @@ impl SessionRange {
                     retained_due: Vec::new(),
                     unfreed: 0..0,
                     ended_subscriptions: 0,
+                    leaving: Vec::new(),
                 });
             }
         }

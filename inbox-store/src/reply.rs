@@ -2,7 +2,7 @@
 //! of the reply.
 
 use crate::command::{read_list, read_packet_id};
-use crate::schema::assigned::{put_receiver, put_receivers, read_receiver, read_receivers};
+use crate::schema::assigned::{Assignment, put_receiver, put_receivers, read_receiver, read_receivers};
 use crate::schema::subscription;
 use crate::transfer::import::Added;
 use base_types::wire::{Reader, WireError, put_varint};
@@ -138,14 +138,18 @@ pub(crate) fn numbered(numbered: Option<&Numbered>) -> Bytes {
     out.into()
 }
 
-/// Receiver of a message that an ended session has left.
+/// Receiver of a message that a session gives away.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Assigned {
     /// The message is no longer there: somebody got it before.
     Gone,
     /// No persistent session was chosen.
     Nobody,
-    To(InboxReceiver),
+    To {
+        chosen: Assignment,
+        /// Lowest [`Assignment::number`] of the session with which an insert may still be repeated.
+        settled: u64,
+    },
 }
 
 pub(crate) fn assigned(assigned: &Assigned) -> Bytes {
@@ -153,9 +157,13 @@ pub(crate) fn assigned(assigned: &Assigned) -> Bytes {
     match assigned {
         Assigned::Gone => out.put_u8(0),
         Assigned::Nobody => out.put_u8(1),
-        Assigned::To(receiver) => {
+        Assigned::To { chosen, settled } => {
             out.put_u8(2);
-            put_receiver(&mut out, receiver);
+            put_receiver(&mut out, &chosen.receiver);
+            if let Some(number) = chosen.number {
+                put_varint(&mut out, number);
+                put_varint(&mut out, *settled);
+            }
         }
     }
     out.into()
@@ -190,8 +198,9 @@ pub(crate) fn attached(attached: &Attached) -> Bytes {
         filter.encode_to(&mut out);
         options.encode_to(&mut out);
     }
-    // Nodes of release 0.2.0 can't read the rest, and send no command that leads to it.
-    if !attached.unfreed.is_empty() || !attached.retained_due.is_empty() || attached.ended_subscriptions > 0 {
+    // Nodes of earlier releases can't read the rest, and send no command that leads to it.
+    let has_last_fields = attached.ended_subscriptions > 0 || !attached.leaving.is_empty();
+    if !attached.unfreed.is_empty() || !attached.retained_due.is_empty() || has_last_fields {
         match &attached.unfreed {
             none if none.is_empty() => out.put_u8(0),
             all if *all == all_ids(attached.first_seq, attached.sent_upto) => out.put_u8(1),
@@ -207,8 +216,9 @@ pub(crate) fn attached(attached: &Attached) -> Bytes {
             subscription::put_due(&mut out, &Some(after.clone()));
         }
     }
-    if attached.ended_subscriptions > 0 {
+    if has_last_fields {
         put_varint(&mut out, attached.ended_subscriptions);
+        attached.leaving.iter().for_each(|seq| put_varint(&mut out, *seq));
     }
     out.into()
 }
@@ -321,11 +331,16 @@ pub(crate) fn read_numbered(reply: Bytes) -> Result<Option<Numbered>, InboxError
 
 pub(crate) fn read_assigned(reply: Bytes) -> Result<Assigned, InboxError> {
     let mut r = open(reply)?;
-    match r.u8().map_err(unreadable)? {
+    let mut read = || match r.u8()? {
         0 => Ok(Assigned::Gone),
         1 => Ok(Assigned::Nobody),
-        _ => read_receiver(&mut r).map(Assigned::To).map_err(unreadable),
-    }
+        _ => {
+            let receiver = read_receiver(&mut r)?;
+            let (number, settled) = if r.is_empty() { (None, 0) } else { (Some(r.varint()?), r.varint()?) };
+            Ok(Assigned::To { chosen: Assignment { receiver, number }, settled })
+        }
+    };
+    read().map_err(unreadable)
 }
 
 pub(crate) fn read_attached(reply: Bytes) -> Result<Attached, AttachError> {
@@ -348,7 +363,7 @@ pub(crate) fn read_attached(reply: Bytes) -> Result<Attached, AttachError> {
             retained_due = read_list(&mut r, |r| Ok((index(r)?, subscription::read_after(r)?)))?;
         }
         let ended_subscriptions = if r.is_empty() { 0 } else { r.varint()? };
-        r.finish()?;
+        let leaving = std::iter::from_fn(|| (!r.is_empty()).then(|| r.varint())).collect::<Result<_, _>>()?;
         let version = Some(version).filter(|version| version.attach > 0);
         Ok(Attached {
             version,
@@ -361,6 +376,7 @@ pub(crate) fn read_attached(reply: Bytes) -> Result<Attached, AttachError> {
             retained_due,
             unfreed,
             ended_subscriptions,
+            leaving,
         })
     }
     read(body(reply)?).map_err(|error| unreadable(error).into())
@@ -398,9 +414,10 @@ mod tests {
             retained_due: vec![(0, None), (0, Some(base_types::TopicName::new("a/b").unwrap()))],
             unfreed: all_ids(4, 6),
             ended_subscriptions: 2,
+            leaving: vec![4, 300],
         };
         assert_eq!(read_attached(attached(&full)), Ok(full.clone()));
-        let none = Attached { version: None, session_present: false, unfreed: 9..12, ..full };
+        let none = Attached { version: None, session_present: false, unfreed: 9..12, ended_subscriptions: 0, ..full };
         assert_eq!(read_attached(attached(&none)), Ok(none));
         assert_eq!(read_attached(not_owner()), Err(AttachError::NotOwner));
     }

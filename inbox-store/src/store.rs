@@ -11,7 +11,7 @@ pub use crate::transfer::calls::SessionSnapshot;
 
 use self::insert::Spreader;
 use self::ranges::{Place, Ranges};
-use crate::command::GROUPS_FORMAT;
+use crate::command::{GIVING_FORMAT, GROUPS_FORMAT};
 use crate::coproc::InboxHandle;
 use crate::ledger::TenantUsage;
 use crate::limits::TenantLimits;
@@ -29,8 +29,8 @@ use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use inbox_api::QueueFill;
 use inbox_api::{
-    Attach, AttachError, Attached, Commit, Detach, DropCause, Entry, InboxError, InboxFuture, InboxListener,
-    InboxStats, InboxSummary, InboxView, Insert, InsertOutcome, LeftBehind, Ownership, SessionVersion,
+    Attach, AttachError, Attached, Commit, Detach, DropCause, Entry, Giver, InboxError, InboxFuture, InboxListener,
+    InboxStats, InboxSummary, InboxView, Insert, InsertOutcome, LeftBehind, Origin, Ownership, SessionVersion,
     SubscriptionPage,
 };
 use std::collections::{BTreeMap, BTreeSet};
@@ -75,7 +75,12 @@ impl Spread {
             .long_lived()
             .spawn(forget::run(ranges.clone()))
             .abort_handle();
-        let spreader = Spreader { ranges: ranges.clone(), publishers: Arc::default(), runtime: Handle::current() };
+        let spreader = Spreader {
+            ranges: ranges.clone(),
+            publishers: Arc::default(),
+            givers: Arc::default(),
+            runtime: Handle::current(),
+        };
         Self { ranges, spreader: Arc::new(spreader), forgetting }
     }
 }
@@ -330,10 +335,14 @@ impl InboxStore {
     /// After [`InboxError::Unknown`] the message may be queued, for all receivers or for some. A QoS 1 publisher then
     /// gets no PUBACK and sends the message again, so that its receivers may get it twice, which QoS 1 allows (5.0
     /// §4.3.2). A QoS 2 publisher with a persistent session sends the same packet id again, by which
-    /// [`Origin::Inbound`](inbox_api::Origin::Inbound) recognizes the repetition.
+    /// [`Origin::Inbound`] recognizes the repetition.
     pub fn insert(&self, mut insert: Insert) -> InboxFuture<Vec<InsertOutcome>> {
-        if !self.ranges().all().iter().all(|range| range.range.may_write(GROUPS_FORMAT)) {
+        let may_write = |format| self.ranges().all().iter().all(|range| range.range.may_write(format));
+        if !may_write(GROUPS_FORMAT) {
             insert.forget_groups();
+        }
+        if matches!(insert.origin, Origin::Left { giver: Giver::Connected(_), .. }) && !may_write(GIVING_FORMAT) {
+            insert.origin = Origin::None;
         }
         self.dispatch_insert(insert)
     }
@@ -730,7 +739,7 @@ impl InboxStore {
 
     /// Returns the messages that were still queued when a session ended, from number `from_seq` on, if the session had
     /// a shared subscription. The broker gives messages of that subscription to other members of its group
-    /// ([`Origin::Left`](inbox_api::Origin::Left)). The messages are kept from [`InboxListener::ended`] until
+    /// ([`Origin::Left`]). The messages are kept from [`InboxListener::ended`] until
     /// [`InboxStore::settle_ended`]. The replica on this node may lag.
     ///
     /// # Errors

@@ -43,6 +43,7 @@ fn session(now: Instant) -> Session {
         retained_due: Vec::new(),
         unfreed: 0..0,
         ended_subscriptions: 0,
+        leaving: Vec::new(),
     };
     session.handle(now, WALL, Event::Packet(Packet::Connect(Box::new(connect))), &mut out);
     session.handle(now, WALL, Event::Authenticated(accept), &mut out);

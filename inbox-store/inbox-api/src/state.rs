@@ -190,6 +190,9 @@ pub struct Attached {
     /// Number of subscriptions of the client's previous session, if this connection has ended it. Always 0 while a node
     /// runs release 0.3.0.
     pub ended_subscriptions: u64,
+    /// Ascending numbers of the queued messages that an earlier connection has begun to give away ([`Origin::Left`]).
+    /// Another session may have them, so this connection must finish that instead of sending them.
+    pub leaving: Vec<u64>,
 }
 
 /// Request to end a connection's ownership of its persistent session.
@@ -256,17 +259,38 @@ pub enum Origin {
         /// Version of the session, as [`crate::InboxListener::will_due`] reported it.
         version: SessionVersion,
     },
-    /// A message that was still queued when its session ended (`InboxStore::left_behind`). The insert deletes it from
-    /// the old queue, so that only one receiver gets it. If it is gone already, the insert does nothing.
+    /// A queued message that another member of a shared subscription gets instead. The insert deletes it from the old
+    /// queue, so that only one receiver gets it. If it is gone already, the insert does nothing. If an interrupted
+    /// insert has chosen a receiver, that one gets the message, and the outcome is [`InsertOutcome::Repeated`].
     Left {
-        /// Client of the ended session.
+        /// Client of the old queue.
         inbox: ClientKey,
-        /// Number of the ended session ([`SessionVersion::incarnation`]).
-        incarnation: u64,
-        /// Number of the message in the queue of the ended session, or a [`crate::copy_number`]. Each copy is given
-        /// away once too, but the message stays until `InboxStore::settle_ended`.
+        /// Session of the old queue.
+        giver: Giver,
+        /// Number of the message in the old queue, or a [`crate::copy_number`]. Each copy is given away once too, but
+        /// the message stays until a [`Commit`] or `InboxStore::settle_ended` removes it.
         seq: u64,
     },
+}
+
+/// Session that gives a queued message to another one, see [`Origin::Left`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Giver {
+    /// Ended session with this number, see `InboxStore::left_behind`.
+    Ended(u64),
+    /// Session whose connection may not receive the message. While a node runs release 0.3.0, the insert leaves the old
+    /// queue unchanged.
+    Connected(SessionVersion),
+}
+
+impl Giver {
+    /// Returns the number of the session.
+    #[must_use]
+    pub fn incarnation(self) -> u64 {
+        match self {
+            Self::Ended(incarnation) | Self::Connected(SessionVersion { incarnation, .. }) => incarnation,
+        }
+    }
 }
 
 /// Members of shared subscriptions that were chosen for a QoS 2 message. If the publisher repeats the message, its node

@@ -1,12 +1,12 @@
 //! Encoding of the command that queues a message for persistent sessions.
 
-use super::spread::{Source, put_source, read_source};
+use super::spread::{Source, put_giver, put_source, read_source};
 use super::{INSERT, begin, put_numbers, put_version, read_list, read_packet_id, read_version};
 use crate::schema::inbox::{decode_policy, encode_policy, read_u32, tenant_id};
 use base_types::wire::{Reader, WireError, put_prefixed, put_varint};
 use base_types::{Message, PacketId, QoS, TenantId, WallMs};
 use bytes::{BufMut, Bytes};
-use inbox_api::{Groups, InboxReceiver, Insert, Origin, QueueLimits, SessionVersion};
+use inbox_api::{Giver, Groups, InboxReceiver, Insert, Origin, QueueLimits, SessionVersion};
 
 /// Decoded command that queues a message for persistent sessions ([`Insert`]).
 #[derive(Clone, Debug)]
@@ -38,7 +38,7 @@ pub(crate) enum CommandOrigin {
     Inbound(InboundOrigin),
     Will(SessionVersion, Span),
     Left {
-        incarnation: u64,
+        giver: Giver,
         seq: u64,
     },
     /// The message comes from a session that may be in another range. The state of that session changes by another
@@ -161,9 +161,9 @@ pub(crate) fn insert(
             put_version(&mut out, *version);
             part.into_iter().for_each(|part| put_span(&mut out, part));
         }
-        Origin::Left { incarnation, seq, .. } => {
-            out.put_u8(3);
-            put_varint(&mut out, *incarnation);
+        Origin::Left { giver, seq, .. } => {
+            out.put_u8(if matches!(giver, Giver::Ended(_)) { 3 } else { 10 });
+            put_giver(&mut out, *giver);
             put_varint(&mut out, *seq);
         }
     }
@@ -274,7 +274,8 @@ pub(super) fn read_insert(mut r: Reader) -> Result<InsertCommand, WireError> {
         }
         2 => CommandOrigin::Will(read_version(&mut r)?, Span::default()),
         9 => CommandOrigin::Will(read_version(&mut r)?, read_span(&mut r)?),
-        3 => CommandOrigin::Left { incarnation: r.varint()?, seq: r.varint()? },
+        3 => CommandOrigin::Left { giver: Giver::Ended(r.varint()?), seq: r.varint()? },
+        10 => CommandOrigin::Left { giver: Giver::Connected(read_version(&mut r)?), seq: r.varint()? },
         6 => CommandOrigin::Elsewhere(read_source(&mut r)?, read_span(&mut r)?),
         other => return Err(WireError::Invalid { what: "the source of a queued message", value: u64::from(other) }),
     };

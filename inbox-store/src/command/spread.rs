@@ -1,13 +1,16 @@
 //! Encoding of the commands that are needed only if the sessions are spread over several ranges.
 
 use super::insert::content_tag;
-use super::{ASSIGN, FORGET, NUMBER, NUMBER_RECOVERED, begin, put_version, read_list, read_packet_id, read_version};
+use super::{
+    ASSIGN, ASSIGN_CONNECTED, Command, FORGET, NUMBER, NUMBER_RECOVERED, begin, put_version, read_list, read_packet_id,
+    read_version,
+};
 use crate::schema::assigned::{put_receiver, put_receivers, read_receiver, read_receivers};
 use crate::schema::source::SourceKind;
 use base_types::wire::{Reader, WireError, put_varint};
 use base_types::{Message, PacketId, WallMs};
 use bytes::{BufMut, Bytes};
-use inbox_api::{InboxReceiver, SessionVersion};
+use inbox_api::{Giver, InboxReceiver, SessionVersion};
 
 /// Messages from one session in another range: the number of the session, where the messages were before, and the
 /// highest number of a message that is known.
@@ -70,19 +73,28 @@ pub(super) fn read_number(recovered_at: Option<WallMs>, r: &mut Reader) -> Resul
     Ok(NumberCommand { version, packet_id, content, members: read_receivers(r)?, recovered_at })
 }
 
-/// Encodes the command that chooses the receiver of a message that an ended session has left, unless one was chosen
-/// before. The earlier choice does not count if it was the session with the number `gone`.
-pub(crate) fn assign(incarnation: u64, seq: u64, receiver: Option<&InboxReceiver>, gone: u64) -> Bytes {
-    let mut out = begin(ASSIGN, 64);
-    [incarnation, seq, gone].into_iter().for_each(|number| put_varint(&mut out, number));
+/// Encodes the command that chooses the receiver of a message that a session gives away, unless one was chosen before.
+/// The earlier choice does not count if it was the session with the number `gone`.
+pub(crate) fn assign(giver: Giver, seq: u64, receiver: Option<&InboxReceiver>, gone: u64) -> Bytes {
+    let mut out = begin(if matches!(giver, Giver::Ended(_)) { ASSIGN } else { ASSIGN_CONNECTED }, 64);
+    put_giver(&mut out, giver);
+    [seq, gone].into_iter().for_each(|number| put_varint(&mut out, number));
     receiver.into_iter().for_each(|receiver| put_receiver(&mut out, receiver));
     out.into()
 }
 
-pub(super) fn read_assign(r: &mut Reader) -> Result<(u64, u64, u64, Option<InboxReceiver>), WireError> {
-    let (incarnation, seq, gone) = (r.varint()?, r.varint()?, r.varint()?);
+/// Encodes a giver without its kind, which the command has to tell.
+pub(super) fn put_giver(out: &mut impl BufMut, giver: Giver) {
+    match giver {
+        Giver::Ended(incarnation) => put_varint(out, incarnation),
+        Giver::Connected(version) => put_version(out, version),
+    }
+}
+
+pub(super) fn read_assign(giver: Giver, r: &mut Reader) -> Result<Command, WireError> {
+    let (seq, gone) = (r.varint()?, r.varint()?);
     let receiver = if r.is_empty() { None } else { Some(read_receiver(r)?) };
-    Ok((incarnation, seq, gone, receiver))
+    Ok(Command::Assign { giver, seq, gone, receiver })
 }
 
 /// Encodes the command that forgets messages from sessions that have ended. A source that has sent later messages since

@@ -7,7 +7,9 @@ use crate::command::{self, InsertContext, KnownSource, Source, Span};
 use crate::reply::{self, Assigned, Numbered};
 use base_types::{Chain, Message, PacketId, QoS, TenantId, WallMs};
 use bytes::Bytes;
-use inbox_api::{InboxError, InboxFuture, InboxReceiver, Insert, InsertOutcome, Origin, QueueLimits, SessionVersion};
+use inbox_api::{
+    Giver, InboxError, InboxFuture, InboxReceiver, Insert, InsertOutcome, Origin, QueueLimits, SessionVersion,
+};
 use std::sync::atomic::Ordering;
 
 /// Number of receivers in one command if a message has very many, so that no command occupies the replicas for long.
@@ -143,16 +145,16 @@ impl SessionRange {
         )
     }
 
-    /// Stores who gets a message that an ended session has left. An earlier choice stays, unless the session with the
-    /// number `gone` was chosen.
+    /// Stores who gets a message that a session gives away. An earlier choice stays, unless the session with the number
+    /// `gone` was chosen.
     pub(crate) fn assign(
         &self,
-        incarnation: u64,
+        giver: Giver,
         seq: u64,
         receiver: Option<&InboxReceiver>,
         gone: u64,
     ) -> InboxFuture<Assigned> {
-        self.send(command::assign(incarnation, seq, receiver, gone), reply::read_assigned)
+        self.send(command::assign(giver, seq, receiver, gone), reply::read_assigned)
     }
 
     /// Forgets messages from sessions in other ranges that have ended.

@@ -1,11 +1,12 @@
-//! Receiver of a message that an ended session has left, if the receiver may be in another range. It is stored before
-//! the message is queued there, so that a repetition after a crash chooses nobody else.
+//! Receiver of a message that a session gives away, if the receiver may be in another range. It is stored before the
+//! message is queued there, so that a repetition after a crash chooses nobody else.
 //!
-//! Key: kind (1 byte), number of the ended session and number of the message (8 bytes each). Value: the receiver, see
-//! [`put_receiver`]. A copy of a message ([`inbox_api::copy_number`]) has the value [`TAKEN`] once it is given away.
+//! Key: kind (1 byte), number of the giving session and number of the message (8 bytes each). Value: the receiver, see
+//! [`put_receiver`], and [`Assignment::number`] as a varint if there is one. A copy of a message
+//! ([`inbox_api::copy_number`]) has the value [`TAKEN`] once it is given away.
 
 use super::inbox::{client_id, read_u32};
-use super::{KeyKind, numbered};
+use super::{KeyKind, numbered, read_numbered};
 use base_types::QoS;
 use base_types::wire::{Reader, WireError, put_prefixed, put_varint};
 use bytes::{BufMut, Bytes};
@@ -18,8 +19,21 @@ const GROUPS: u8 = 0b1000;
 /// Shorter than any encoded receiver.
 pub(crate) const TAKEN: &[u8] = &[0];
 
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Assignment {
+    pub(crate) receiver: InboxReceiver,
+    /// Number by which the receiver's range recognizes the message, if a connection has made the choice. A session
+    /// that lives on gives messages away without end and in any order. These numbers ascend, so that range can forget
+    /// the old ones.
+    pub(crate) number: Option<u64>,
+}
+
 pub(crate) fn key(incarnation: u64, seq: u64) -> [u8; 17] {
     numbered(KeyKind::Assigned, incarnation, seq)
+}
+
+pub(crate) fn decode_key(key: &[u8]) -> Option<(u64, u64)> {
+    read_numbered(KeyKind::Assigned, key)
 }
 
 /// Encodes a receiver: client id after its length, session number, QoS and flags in one byte, the number of
@@ -53,10 +67,22 @@ pub(crate) fn read_receivers(r: &mut Reader) -> Result<Vec<InboxReceiver>, WireE
     std::iter::from_fn(|| (!r.is_empty()).then(|| read_receiver(r))).collect()
 }
 
-pub(crate) fn decode(value: Bytes) -> Result<InboxReceiver, WireError> {
+pub(crate) fn encode(assignment: &Assignment) -> Vec<u8> {
+    let mut out = Vec::with_capacity(48);
+    put_receiver(&mut out, &assignment.receiver);
+    assignment.number.into_iter().for_each(|number| put_varint(&mut out, number));
+    out
+}
+
+/// Returns `None` for [`TAKEN`].
+pub(crate) fn decode(value: Bytes) -> Result<Option<Assignment>, WireError> {
+    if value == TAKEN {
+        return Ok(None);
+    }
     let mut r = Reader::new(value);
     let receiver = read_receiver(&mut r)?;
-    r.finish().map(|()| receiver)
+    let number = (!r.is_empty()).then(|| r.varint()).transpose()?;
+    r.finish().map(|()| Some(Assignment { receiver, number }))
 }
 
 #[cfg(test)]
@@ -71,11 +97,13 @@ mod tests {
         let other =
             InboxReceiver { qos: QoS::ExactlyOnce, retain: true, subscription_identifiers: identifiers, ..to("d", 2) };
         for receiver in [plain, other, InboxReceiver { groups: groups(2), ..to("e", 3) }] {
-            let mut value = Vec::new();
-            put_receiver(&mut value, &receiver);
-            let value = Bytes::from(value);
+            let plain = Assignment { receiver, number: None };
+            let value = Bytes::from(encode(&plain));
             assert!((0..value.len()).all(|cut| decode(value.slice(..cut)).is_err()));
-            assert_eq!(decode(value), Ok(receiver));
+            for assignment in [Assignment { number: Some(1 << 50), ..plain.clone() }, plain] {
+                assert_eq!(decode(encode(&assignment).into()), Ok(Some(assignment)));
+            }
         }
+        assert_eq!(decode(TAKEN.into()), Ok(None));
     }
 }

@@ -21,6 +21,8 @@ pub(crate) enum SourceKind {
     Will = 1,
     /// The message was still queued when the session ended.
     Left = 2,
+    /// A connection of the session gave the message away. Needs [`crate::command::GIVING_FORMAT`].
+    Given = 3,
 }
 
 impl SourceKind {
@@ -29,6 +31,7 @@ impl SourceKind {
             0 => Ok(Self::Published),
             1 => Ok(Self::Will),
             2 => Ok(Self::Left),
+            3 => Ok(Self::Given),
             other => Err(WireError::Invalid { what: "the source of a message", value: u64::from(other) }),
         }
     }
@@ -73,7 +76,7 @@ mod tests {
         #[test]
         fn keys_and_values_round_trip(
             (incarnation, number, settled) in any::<(u64, u64, u64)>(),
-            kind in 0..3u8,
+            kind in 0..4u8,
             progress in prop::option::of(any::<(u64, bool)>()),
         ) {
             let source = (incarnation, SourceKind::decode(kind).unwrap());

@@ -27,7 +27,7 @@ const PAGE_BYTES: usize = if cfg!(test) { 2048 } else { 256 << 10 };
 const CHANGED_BYTES: usize = if cfg!(test) { 2048 } else { 4 << 20 };
 /// Kinds of keys that the new ranges get. Shared messages ([`KeyKind::Body`]) come with the queue entries that refer to
 /// them.
-const COPIED: [KeyKind; 15] = [
+const COPIED: [KeyKind; 16] = [
     KeyKind::Counter,
     KeyKind::Inbox,
     KeyKind::Subscription,
@@ -38,6 +38,7 @@ const COPIED: [KeyKind; 15] = [
     KeyKind::Inbound,
     KeyKind::Ended,
     KeyKind::Adopted,
+    KeyKind::Assigned,
     KeyKind::Stream,
     KeyKind::Group,
     KeyKind::Partition,

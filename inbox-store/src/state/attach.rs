@@ -61,6 +61,7 @@ impl State {
                 retained_due: Vec::new(),
                 unfreed: 0..0,
                 ended_subscriptions: 0,
+                leaving: Vec::new(),
             }));
         }
         let version = match (kept, form) {
@@ -153,6 +154,7 @@ impl State {
             retained_due,
             unfreed,
             ended_subscriptions: if kept.is_none() { subscribed } else { 0 },
+            leaving: inbox.leaving.seqs(),
             inbound: inbox.inbound.keys().copied().collect(),
             released: inbox.released.iter().map(|released| released.seq).collect(),
             first_seq,
@@ -439,11 +441,12 @@ impl State {
         fate: WillFate,
         space: &mut dyn KvSpace,
     ) -> Result<(), KvError> {
-        let Some(inbox) = self.forget_inbox(incarnation) else { return Ok(()) };
+        let Some(mut inbox) = self.forget_inbox(incarnation) else { return Ok(()) };
         let was_member = inbox.subscriptions.shared > 0 || inbox.record.was_chosen;
         let hands_on = inbox.record.hands_on && inbox.queue.messages > 0 && was_member;
         if !hands_on {
             self.ledger.count(|stats| stats.discarded += inbox.queue.messages);
+            inbox.leaving.forget(incarnation, 0..u64::MAX, space);
         }
 
         match (inbox.record.will_delay, fate) {

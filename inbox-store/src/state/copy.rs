@@ -19,7 +19,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// Number of searches for keys that each session takes when it is loaded, even without subscriptions and messages.
-const SEEKS: usize = 8;
+const SEEKS: usize = 9;
 
 /// New ranges that get a key of the single range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -4,7 +4,7 @@ use super::attach::REMOVED_AT_ONCE;
 use super::{State, Timer};
 use crate::corrupt;
 use crate::reply;
-use crate::schema::{KeyKind, all_below, assigned, doomed, ended, entry};
+use crate::schema::{KeyKind, all_below, doomed, ended, entry};
 use base_kv_api::{ApplyCx, KvError, KvSpace, Visit};
 use base_types::WallMs;
 use bytes::Bytes;
@@ -88,32 +88,6 @@ impl State {
             }
         }
         Ok(reply::done())
-    }
-
-    /// Removes a message from the queue that an ended session left, or marks one copy of it as taken. Returns whether
-    /// the message or the copy was there.
-    pub(super) fn take_left(&mut self, incarnation: u64, seq: u64, space: &mut dyn KvSpace) -> Result<bool, KvError> {
-        if self.ended.get(&incarnation).is_none_or(|ended| ended.left.is_none()) {
-            return Ok(false);
-        }
-        let queued = inbox_api::seq_of_copy(seq);
-        let (key, assigned) = (entry::key(incarnation, queued), assigned::key(incarnation, seq));
-        let Some(value) = space.get(&key)? else { return Ok(false) };
-        if seq != queued {
-            let is_there = space.get(&assigned)?.as_deref() != Some(assigned::TAKEN);
-            space.put(&assigned, assigned::TAKEN);
-            return Ok(is_there);
-        }
-        let (cost, body) = entry::decode_account(&value).map_err(corrupt("read a queued message"))?;
-        space.delete(&key);
-        if space.get(&assigned)?.is_some() {
-            space.delete(&assigned);
-        }
-        match body {
-            Some(body) => self.ledger.release(body, 1, cost, space)?,
-            None => space.freed(cost),
-        }
-        Ok(true)
     }
 
     /// Removes the next messages from the queue of an ended session. Shared messages are kept while other queues

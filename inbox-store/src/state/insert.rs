@@ -39,13 +39,14 @@ impl State {
                 return self.insert_from_elsewhere(cx, insert, &source, span, space);
             }
             CommandOrigin::Will(version, span) => return self.insert_will(cx, insert, version, span, space),
-            CommandOrigin::Left { incarnation, seq } => {
+            CommandOrigin::Left { giver, .. } if self.is_fenced(giver) => return Ok(reply::fenced()),
+            CommandOrigin::Left { giver, seq } => {
                 let is_there = |receiver: &Receiver| self.inboxes.contains_key(&receiver.incarnation);
                 if !insert.receivers.is_empty() && !insert.receivers.iter().any(is_there) {
                     // None of the receivers exists, so keep the entry for another receiver.
                     return Ok(reply::outcomes(&vec![InsertOutcome::NoInbox; insert.receivers.len()]));
                 }
-                if !self.take_left(incarnation, seq, space)? {
+                if !self.take_left(giver, seq, space)? {
                     return Ok(reply::all_repeated());
                 }
             }

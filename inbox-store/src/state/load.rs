@@ -10,8 +10,8 @@ use crate::inbox::{Inbox, Released};
 use crate::ledger::TenantUsage;
 use crate::schema::inbox::{Holder, InboxRecord};
 use crate::schema::{
-    KeyKind, all_below, counter, cursor, doomed, ended, entry, inbound, inbox, incarnation_of, released, source,
-    subscription, will,
+    KeyKind, all_below, assigned, counter, cursor, doomed, ended, entry, inbound, inbox, incarnation_of, released,
+    source, subscription, will,
 };
 use crate::seqs::Seqs;
 use crate::streams::StreamsState;
@@ -136,6 +136,13 @@ impl State {
         self.load_queues(keys, scope)?;
         self.load_phases(keys, scope)?;
         self.load_wills(keys, scope)?;
+        each(keys, scope.keys(KeyKind::Assigned), |key, value| {
+            if let Some(inbox) = self.below(key) {
+                let (_, copy) = assigned::decode_key(key).ok_or(WireError::Truncated)?;
+                inbox.leaving.insert(copy, assigned::decode(Bytes::copy_from_slice(value))?.and_then(|it| it.number));
+            }
+            Ok(())
+        })?;
         each(keys, scope.keys(KeyKind::Ended), |key, value| {
             let incarnation = incarnation_of(key).ok_or(WireError::Truncated)?;
             let (id, subscriptions, left) = ended::decode(Bytes::copy_from_slice(value))?;

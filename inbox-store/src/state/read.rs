@@ -332,7 +332,7 @@ impl State {
             .values()
             .map(|i| {
                 let queue = (&i.seqs, i.queue, i.saved_next);
-                (&i.id, i.tag, &i.record, queue, &i.released, &i.inbound, i.subscriptions)
+                (&i.id, i.tag, &i.record, queue, &i.released, &i.inbound, &i.leaving, i.subscriptions)
             })
             .collect();
         let wills: Vec<_> = self.wills.iter().map(|(version, will)| (version, &will.id, will.due)).collect();

@@ -2,18 +2,19 @@
 //!
 //! No command changes two ranges. So a message that must not be queued twice gets a number in the range of the session
 //! from which it comes, and the ranges of its receivers remember this number. After a crash, the message is sent again
-//! with the same number, and only the ranges that do not have it yet queue it. For a will and for a message that an
-//! ended session has left, the last command goes to the range where the message was stored, and deletes it there.
+//! with the same number, and only the ranges that do not have it yet queue it. For a will and for a message that a
+//! session gives away, the last command goes to the range where the message was stored, and deletes it there.
 
 use super::order::{OnItsWay, Publishers, Turn};
 use super::ranges::Ranges;
 use crate::command::Source;
 use crate::reply::{Assigned, Numbered};
+use crate::schema::assigned::Assignment;
 use crate::schema::source::SourceKind;
 use base_types::{Chain, ClientKey, PacketId};
 use futures_util::future::join_all;
 use inbox_api::{
-    ChosenMembers, Commit, DropCause, InboxError, InboxFuture, InboxReceiver, Insert, InsertOutcome, Origin,
+    ChosenMembers, Commit, DropCause, Giver, InboxError, InboxFuture, InboxReceiver, Insert, InsertOutcome, Origin,
     SessionVersion,
 };
 use std::sync::Arc;
@@ -25,6 +26,8 @@ pub(crate) type Outcomes = Vec<InsertOutcome>;
 pub(crate) struct Spreader {
     pub(super) ranges: Ranges,
     pub(super) publishers: Arc<Publishers>,
+    /// Order of the messages that sessions give away, by the clients of these sessions.
+    pub(super) givers: Arc<Publishers>,
     /// Runtime for the messages that can't be sent to their ranges at once.
     pub(super) runtime: Handle,
 }
@@ -49,10 +52,7 @@ impl Spreader {
                 let (home, version) = (self.ranges.index_of(&inbox.client), *version);
                 self.publish_will(home, version, &insert)
             }
-            Origin::Left { inbox, incarnation, seq } => {
-                let (home, incarnation, seq) = (self.ranges.index_of(&inbox.client), *incarnation, *seq);
-                self.hand_on(home, incarnation, seq, insert)
-            }
+            Origin::Left { inbox, giver, seq } => self.hand_on(inbox.clone(), *giver, *seq, insert),
         }
     }
 
@@ -66,8 +66,7 @@ impl Spreader {
         let Some(publisher) = publisher else { return Box::pin(joined(send(&self.ranges, insert, None))) };
         let Some((on_its_way, turn)) = self.publishers.add(publisher, published.is_some()) else {
             insert.chain.inspect(Chain::mark_broken);
-            let cause = "too many messages of this client are waiting".to_owned();
-            return Box::pin(std::future::ready(Err(InboxError::Unavailable { cause })));
+            return too_many();
         };
         let Some(turn) = turn else {
             let sent = send(&self.ranges, insert, None);
@@ -121,39 +120,63 @@ impl Spreader {
         }
     }
 
-    /// Gives a message that an ended session has left to another session. The range `home` of the ended session first
-    /// stores who gets the message, so that after a crash nobody else gets it too.
-    fn hand_on(&self, home: usize, incarnation: u64, seq: u64, insert: Insert) -> InboxFuture<Outcomes> {
-        let ranges = self.ranges.clone();
-        let wanted = insert.receivers.first().cloned();
-        let assigned = ranges.all()[home].assign(incarnation, seq, wanted.as_ref(), 0);
-        Box::pin(async move {
-            let own = &ranges.all()[home];
-            let receiver = match assigned.await? {
-                Assigned::Gone => return Ok(vec![InsertOutcome::Repeated]),
-                // A connected client gets the message as soon as it is deleted here.
-                Assigned::Nobody => return own.insert(insert).await,
-                Assigned::To(receiver) => receiver,
-            };
-            let is_wanted = wanted.as_ref() == Some(&receiver);
-            let (range, chosen) = (ranges.index_of(&receiver.client), receiver.incarnation);
-            let given = Insert { receivers: vec![receiver], ..insert.clone() };
-            let outcomes = if range == home {
-                own.insert(given).await?
-            } else {
-                let source = Source { incarnation, kind: SourceKind::Left, number: seq, settled: 0 };
-                ranges.all()[range].insert_from(given, source).await?
-            };
-            if outcomes.contains(&InsertOutcome::NoInbox) {
-                own.assign(incarnation, seq, None, chosen).await?;
-                return Ok(outcomes);
-            }
-            if range != home {
-                own.insert(Insert { receivers: Vec::new(), ..insert }).await?;
-            }
-            Ok(if is_wanted { outcomes } else { vec![InsertOutcome::Repeated] })
-        })
+    /// Gives a queued message to another session, behind the earlier ones of its queue. The range of the old queue
+    /// first stores who gets the message, so that after a crash nobody else gets it too.
+    fn hand_on(&self, inbox: ClientKey, giver: Giver, seq: u64, insert: Insert) -> InboxFuture<Outcomes> {
+        let (ranges, home) = (self.ranges.clone(), self.ranges.index_of(&inbox.client));
+        let Some((waiting, Some(mut turn))) = self.givers.add(inbox, true) else { return too_many() };
+        let assigned = ranges.all()[home].assign(giver, seq, insert.receivers.first(), 0);
+        let task = base_task::critical("queueing").spawn_on(&self.runtime, async move {
+            turn.begin().await?;
+            let sent = send_assigned(&ranges, home, (giver, seq), assigned.await?, insert);
+            turn.end();
+            drop(waiting);
+            sent.await
+        });
+        Box::pin(async move { task.await.unwrap_or(Err(InboxError::Unknown)) })
     }
+}
+
+fn too_many() -> InboxFuture<Outcomes> {
+    let cause = "too many messages of this client are waiting".to_owned();
+    Box::pin(std::future::ready(Err(InboxError::Unavailable { cause })))
+}
+
+/// Queues a message for the session that the range `home` has stored as its receiver, and then deletes it there.
+fn send_assigned(
+    ranges: &Ranges,
+    home: usize,
+    (giver, seq): (Giver, u64),
+    assigned: Assigned,
+    insert: Insert,
+) -> InboxFuture<Outcomes> {
+    let own = Arc::clone(&ranges.all()[home]);
+    let (Assignment { receiver, number }, settled) = match assigned {
+        Assigned::Gone => return Box::pin(std::future::ready(Ok(vec![InsertOutcome::Repeated]))),
+        // A connected client gets the message as soon as it is deleted here.
+        Assigned::Nobody => return own.insert(insert),
+        Assigned::To { chosen, settled } => (chosen, settled),
+    };
+    let is_wanted = insert.receivers.first() == Some(&receiver);
+    let (range, chosen) = (ranges.index_of(&receiver.client), receiver.incarnation);
+    let given = Insert { receivers: vec![receiver], ..insert.clone() };
+    let queued = if range == home {
+        own.insert(given)
+    } else {
+        let (kind, number) = number.map_or((SourceKind::Left, seq), |number| (SourceKind::Given, number));
+        ranges.all()[range].insert_from(given, Source { incarnation: giver.incarnation(), kind, number, settled })
+    };
+    Box::pin(async move {
+        let outcomes = queued.await?;
+        if outcomes.contains(&InsertOutcome::NoInbox) {
+            own.assign(giver, seq, None, chosen).await?;
+            return Ok(outcomes);
+        }
+        if range != home {
+            own.insert(Insert { receivers: Vec::new(), ..insert }).await?;
+        }
+        Ok(if is_wanted { outcomes } else { vec![InsertOutcome::Repeated] })
+    })
 }
 
 /// Queues a will in the other ranges first, and then in its own range `home`, which deletes the stored will.

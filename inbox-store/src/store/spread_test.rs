@@ -16,8 +16,8 @@ use base_types::{Clock, Incarnation, ManualClock, Message, NodeId, NodeRun, Pack
 use bytes::Bytes;
 use futures_util::FutureExt;
 use inbox_api::{
-    Attach, ChosenMembers, Commit, Detach, DropCause, FullPolicy, InboxError, InboxReceiver, Insert, InsertOutcome,
-    Origin, QueueLimits, SessionVersion, WillFate,
+    Attach, ChosenMembers, Commit, Detach, DropCause, FullPolicy, Giver, InboxError, InboxReceiver, Insert,
+    InsertOutcome, Origin, QueueLimits, SessionVersion, WillFate,
 };
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
@@ -468,7 +468,7 @@ async fn a_will_may_be_published_after_a_later_one_of_the_same_session() {
 /// Gives the message that an ended session has left to one of the members, until somebody has it. The members are
 /// chosen in turn.
 async fn hand_on(cluster: &Cluster, old: &Connected, seq: u64, members: &[Connected]) {
-    let origin = Origin::Left { inbox: inbox(old.0.client.as_str()), incarnation: old.1.incarnation, seq };
+    let origin = Origin::Left { inbox: inbox(old.0.client.as_str()), giver: Giver::Ended(old.1.incarnation), seq };
     for (attempt, (member, _)) in members.iter().cycle().enumerate() {
         let given = Insert { origin: origin.clone(), ..insert(b"left", vec![member.clone()]) };
         match cluster.stores[usize::from(attempt > 0)].insert(given).await {
@@ -536,6 +536,68 @@ async fn each_copy_of_a_message_for_two_shared_subscriptions_is_given_away_once(
             assert_eq!(cluster.count_keys(KeyKind::Assigned), 0);
         }
     }
+}
+
+/// Returns the insert by which a connection gives a queued message to a member.
+fn given(old: &Connected, seq: u64, member: &Connected) -> Insert {
+    let origin = Origin::Left { inbox: inbox(old.0.client.as_str()), giver: Giver::Connected(old.1), seq };
+    Insert { origin, ..insert(b"given", vec![member.0.clone()]) }
+}
+
+#[tokio::test]
+async fn a_message_that_a_connection_gives_away_ends_up_in_one_queue_whatever_is_lost() {
+    // After the failure, the client connects again, or its session ends. Either way, another member is chosen.
+    for (ranges, ends) in [([4, 6], false), ([6, 4], false), ([5, 6], false), ([5, 6], true), ([4, 6], true)] {
+        for fates in 0..3_u64.pow(3) {
+            let (cluster, name) = (Cluster::new(), name_in(4, 0));
+            let version = cluster.attach(1, attach(&name, 100)).await;
+            let old = (InboxReceiver { groups: crate::testing::groups(1), ..to(&name, version.incarnation) }, version);
+            cluster.stores[1].insert(insert(b"given", vec![old.0.clone()])).await.unwrap();
+            let mut members = cluster.sessions(&ranges, None).await;
+            cluster.fates.store(fates, Ordering::Relaxed);
+            drop(cluster.stores[0].insert(given(&old, 1, &members[0])).await);
+            cluster.fates.store(0, Ordering::Relaxed);
+            cluster.check();
+            let count = async |sessions: &[Connected]| cluster.queues(sessions).await.concat().len();
+            let is_twice = count(&members).await + count(std::slice::from_ref(&old)).await == 2;
+
+            let next = cluster.stores[1].attach(Attach { clean_start: ends, node: run(1), ..attach(&name, 100) });
+            let next = next.await.unwrap();
+            assert_eq!(cluster.stores[1].insert(given(&old, 1, &members[1])).await, Err(InboxError::Fenced));
+            if ends {
+                hand_on(&cluster, &old, 1, &members[1..]).await;
+                cluster.stores[1].settle_ended(&[(inbox(&name), version.incarnation)]).await.unwrap();
+            } else {
+                assert!(!is_twice || next.leaving == [1], "{ranges:?} {fates}");
+                members.push((old.0, next.version.unwrap()));
+                cluster.stores[1].insert(given(&members[2], 1, &members[1])).await.unwrap();
+                assert_eq!(count(&members[2..]).await, 0, "{ranges:?} {fates}");
+            }
+            assert_eq!(count(&members).await, 1, "{ranges:?} {fates}");
+            cluster.check();
+            assert_eq!(cluster.count_keys(KeyKind::Assigned), 0);
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_connection_gives_messages_away_in_any_order_and_leaves_no_growing_record() {
+    let cluster = Cluster::new();
+    let [old, member] = <[Connected; 2]>::try_from(cluster.sessions(&[4, 6], None).await).unwrap();
+    for _ in 0..6 {
+        cluster.stores[1].insert(insert(b"given", vec![old.0.clone()])).await.unwrap();
+    }
+    // The choice for the first message is stored, and then the message is removed without being given away.
+    cluster.fates.store(3, Ordering::Relaxed);
+    assert_eq!(cluster.stores[0].insert(given(&old, 1, &member)).await, Err(InboxError::Unknown));
+    let done = Commit { done: vec![1], ..Commit::default() };
+    cluster.stores[1].commit(&inbox(old.0.client.as_str()), old.1, done).await.unwrap();
+    for seq in [6, 2, 5, 3, 4] {
+        assert_eq!(cluster.stores[1].insert(given(&old, seq, &member)).await, Ok(vec![InsertOutcome::Stored]));
+    }
+    assert_eq!(cluster.queues(&[old, member]).await.iter().map(Vec::len).collect::<Vec<_>>(), [0, 5]);
+    assert_eq!((cluster.count_keys(KeyKind::Source), cluster.count_keys(KeyKind::Assigned)), (1, 0));
+    cluster.check();
 }
 
 #[tokio::test]

@@ -467,7 +467,7 @@ async fn what_waits_for_a_shared_group_outlives_its_member_until_others_have_it(
         assert_eq!(payloads(&left().await), [b"1", b"2", b"3"]);
 
         let take = |seq, receiver: u64| {
-            let origin = Origin::Left { inbox: inbox("c"), incarnation: member.incarnation, seq };
+            let origin = Origin::Left { inbox: inbox("c"), giver: inbox_api::Giver::Ended(member.incarnation), seq };
             node.store.insert(Insert { origin, ..insert(b"taken", vec![to("d", receiver)]) })
         };
         let first = left().await[0].seq;

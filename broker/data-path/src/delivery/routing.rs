@@ -4,13 +4,15 @@
 mod chosen;
 mod denials;
 mod groups;
+mod handover;
 mod redistribute;
 mod send;
 mod shares;
 
 pub(crate) use denials::{Denials, publisher_of};
 pub(crate) use groups::Picked;
-pub(crate) use redistribute::{Filters, Member, Passing, pass_on, pass_on_denied};
+pub(crate) use handover::Passing;
+pub(crate) use redistribute::{Filters, Member};
 pub(crate) use shares::Shares;
 
 use crate::delivery::batch::BatchTarget;

@@ -424,6 +424,58 @@ async fn a_denied_job_is_passed_on_again_if_the_insert_fails() {
 }
 
 #[tokio::test]
+async fn a_denied_job_is_passed_on_once_if_the_reply_to_the_insert_is_lost() {
+    let cluster = start_with_tokens(1, Division::Whole).await;
+    let (_denied, mut allowed) = pass_job_with_fate(&cluster, Fate::Done).await;
+    assert_eq!(allowed.payload().await, "urgent");
+    until("the job has left both queues", || cluster.members[0].node.inbox.stats().queued_messages == 0).await;
+    allowed.publish(publish("end", "end", QoS::AtLeastOnce, 1)).await;
+    assert_eq!(allowed.payload().await, "end");
+}
+
+#[tokio::test]
+async fn a_member_that_reconnects_with_new_rules_does_not_get_a_job_that_is_on_its_way_to_another_range() {
+    const GROUP: &str = "$share/group/jobs/#";
+    let cluster = start_with_tokens(2, Division::Spread).await;
+    let Member { node, to_inboxes, .. } = &cluster.members[0];
+    let named = |prefix: &str, is_in_first_range: bool| -> &'static str {
+        let key = |id: &str| ClientKey { tenant: TenantId::default(), client: ClientId::new(id).unwrap() };
+        let is_first = |id: &str| Division::Spread.ranges().next() == Some(node.inbox.number_of(&key(id)));
+        (0..).map(|number| format!("{prefix}{number}")).find(|id| is_first(id) == is_in_first_range).unwrap().leak()
+    };
+    let (a, b) = (named("a", false), named("b", true));
+    let mut publisher = cluster.connect(0, login(BOSS, clean(Version::V5, "publisher"))).await;
+    join_and_leave(&cluster, DENIED_A_JOB, a, GROUP, QoS::AtLeastOnce).await;
+    for (topic, payload) in [("jobs/x", "urgent"), ("jobs/marker", "marker")] {
+        publisher.publish(publish(topic, payload, QoS::AtLeastOnce, 1)).await;
+    }
+    let mut allowed = cluster.connect(0, login(ANN_WITH_TOKEN, persistent(Version::V5, b))).await;
+    allowed.subscribe_all([GROUP, "end"], QoS::AtLeastOnce).await;
+    to_inboxes.doom("urgent", Fate::Unheard);
+    let _denied = cluster.connect(0, login(DENIED_A_JOB, persistent(Version::V5, a))).await;
+    assert_eq!(allowed.payload().await, "urgent");
+
+    let mut returned = cluster.connect(1, login(ANN_WITH_TOKEN, persistent(Version::V5, a))).await;
+    assert_eq!(returned.payload().await, "marker");
+    until("the job has left both queues", || node.inbox.stats().queued_messages == 0).await;
+    publisher.publish(publish("end", "end", QoS::AtLeastOnce, 2)).await;
+    assert_eq!(allowed.payload().await, "end");
+}
+
+#[tokio::test]
+async fn a_denied_job_is_passed_on_during_an_upgrade() {
+    let cluster = start_with_tokens(1, Division::Whole).await;
+    join_and_leave(&cluster, DENIED_A_JOB, "a", "$share/group/jobs/#", QoS::AtLeastOnce).await;
+    let mut allowed = cluster.connect(0, login(BOSS, persistent(Version::V5, "b"))).await;
+    allowed.publish(publish("jobs/x", "urgent", QoS::AtLeastOnce, 1)).await;
+    allowed.subscribe("$share/group/jobs/#", QoS::AtLeastOnce).await;
+    cluster.members[0].to_inboxes.is_mixed.store(true, Ordering::Relaxed);
+    let _denied = cluster.connect(0, login(DENIED_A_JOB, persistent(Version::V5, "a"))).await;
+    assert_eq!(allowed.payload().await, "urgent");
+    until("the job has left both queues", || cluster.members[0].node.inbox.stats().queued_messages == 0).await;
+}
+
+#[tokio::test]
 async fn a_denied_job_is_passed_on_once_if_its_member_leaves_during_the_insert() {
     let cluster = start_with_tokens(1, Division::Whole).await;
     let (mut denied, mut allowed) = pass_job_with_fate(&cluster, Fate::Late).await;
@@ -562,8 +614,8 @@ async fn a_member_that_is_allowed_again_does_not_get_a_job_that_it_has_passed_on
     inboxes.doom("", Fate::Refused);
     inboxes.release().await;
     publisher.answer().await;
+    until("the first attempt to pass the job on has failed", || inboxes.has_come()).await;
     assert_eq!(other.payload().await, "urgent");
-    until("the removal has failed", || inboxes.has_come()).await;
     set_rules(&cluster, EVERYTHING);
     publisher.publish(publish("own", "last", QoS::AtLeastOnce, 3)).await;
     assert_eq!(member.payload().await, "last");

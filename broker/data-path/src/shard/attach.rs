@@ -4,6 +4,7 @@ use super::Shard;
 use super::ask::{ask, publishing};
 use super::connection::Conn;
 use super::detach::WillTarget;
+use super::pass_on::PassingOn;
 use super::takeover::{TAKEOVER_WAIT, taken_over};
 use crate::delivery::confirmation::{CLIENT_TIMEOUT, FRESH_WAIT};
 use crate::delivery::connections::{Announcement, ClientConnection, ConnectionNumber};
@@ -495,6 +496,9 @@ impl Shard {
                     conn.attachment.order = version.into();
                     conn.attachment.resent_below = attached.sent_upto;
                     conn.attachment.ended_subscriptions = attached.ended_subscriptions.try_into().unwrap_or(u32::MAX);
+                    if !attached.leaving.is_empty() {
+                        conn.rare().passing_on = Some(Box::new(PassingOn::inherit(attached.leaving.clone())));
+                    }
                     // Another connection may have taken over the session already, before this one could be notified.
                     end = (!self.node.inbox.owns(&id, version)).then(taken_over);
                     end = end.or_else(|| has_withdrawn.then(|| conn.subscription_is_withdrawn()));

@@ -82,8 +82,8 @@ impl Shard {
             conn.rare().discard_will = Some(discard_will);
             has_disconnected
         });
-        let passing_on = conn.rare.as_ref().and_then(|rare| rare.passing_on.as_deref());
-        let passed_on = passing_on.map(|passing_on| Box::pin(passing_on.finish()));
+        let passing_on = conn.rare.as_mut().and_then(|rare| rare.passing_on.as_deref_mut());
+        let passed_on = passing_on.and_then(|passing_on| passing_on.finish().map(Box::pin));
         let (shard, detaching) = (Rc::clone(self), self.detaching.token());
         self.releasing.borrow_mut().entry(me).or_default();
         super::SHARD.spawn_local(async move {

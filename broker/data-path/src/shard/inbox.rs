@@ -163,6 +163,10 @@ impl Shard {
                 }
                 return false;
             }
+            if passing_on.as_ref().is_some_and(|passing_on| passing_on.is_inherited(entry.seq)) {
+                denied.push(entry.clone());
+                return false;
+            }
             if !permissions.may_receive(&entry.message.topic) {
                 denied.push(entry.clone());
                 let (wall, topic) = (self.node.clock.wall(), &entry.message.topic);
@@ -203,9 +207,7 @@ impl Shard {
         if let Some(exact) = conn.session.uncommitted_sent_upto()
             && Filters::parse(&conn.subscriptions.filters).has_shared()
         {
-            // Another member may already have a message that was read but not sent.
-            let unread = conn.rare.as_ref().map_or(0, |rare| rare.latest.first_unread());
-            self.commit(conn, None, Commit { sent_upto: Some(exact.max(unread)), ..Commit::default() });
+            self.commit(conn, None, Commit { sent_upto: Some(exact), ..Commit::default() });
         }
     }
 

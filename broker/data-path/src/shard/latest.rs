@@ -117,11 +117,6 @@ impl Latest {
         unread
     }
 
-    /// Returns the first sequence number in the stored queue that has not been read.
-    pub(super) fn first_unread(&self) -> u64 {
-        self.read_upto
-    }
-
     /// Records a message that the client gets directly, not through the stored queue of its session.
     pub(super) fn record_live(&mut self, now: Instant, message: &Message, qos: QoS) {
         if self.is_answering || !self.topics.is_empty() {

@@ -1,19 +1,16 @@
 //! Gives queued messages that the client of a persistent session may not receive to other members of their shared
 //! subscriptions.
-//!
-//! No command changes two ranges. So a message leaves its queue only after the other member's queue has it. A crash in
-//! between can duplicate the message, but can't lose it.
 
 use super::Shard;
 use super::connection::Conn;
 use crate::delivery::live::SessionRef;
-use crate::delivery::routing::{Filters, Passing, pass_on_denied};
+use crate::delivery::routing::{Filters, Member, Passing};
 use crate::records::counters;
-use inbox_api::Entry;
+use inbox_api::{Entry, Giver};
 use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
-use tokio_util::task::TaskTracker;
+use tokio::sync::oneshot;
 use tracing::debug;
 
 /// Pause after a failed insert into the queue of another member.
@@ -25,25 +22,32 @@ const FINISH_MAX: Duration = Duration::from_secs(if cfg!(test) { 300 } else { 1 
 /// Messages that a connection is passing on.
 #[derive(Default)]
 pub(super) struct PassingOn {
+    /// Ascending numbers of the messages that an earlier connection has begun to pass on.
+    inherited: Vec<u64>,
     /// Numbers of the messages that must stay in the queue.
     kept: BTreeSet<u64>,
-    /// Tasks that wait for inserts, and then remove the messages.
-    attempts: TaskTracker,
+    /// Closes when the latest task has settled its messages. Each task follows the one before, to keep them in order.
+    latest: Option<oneshot::Receiver<()>>,
 }
 
 impl PassingOn {
+    pub(super) fn inherit(inherited: Vec<u64>) -> Self {
+        Self { inherited, ..Self::default() }
+    }
+
+    pub(super) fn is_inherited(&self, seq: u64) -> bool {
+        self.inherited.binary_search(&seq).is_ok()
+    }
+
     pub(super) fn keeps(&self, seq: u64) -> bool {
         self.kept.contains(&seq)
     }
 
-    /// Waits for the attempts of an ended connection. Once the session is released, the store refuses their removals,
-    /// and the messages would be passed on again.
-    pub(super) fn finish(&self) -> impl Future<Output = ()> + use<> {
-        let attempts = self.attempts.clone();
-        async move {
-            attempts.close();
-            drop(tokio::time::timeout(FINISH_MAX, attempts.wait()).await);
-        }
+    /// Waits for the attempts of an ended connection. Once the session is released, the store refuses them, and the
+    /// messages wait for the client's next connection.
+    pub(super) fn finish(&mut self) -> Option<impl Future<Output = ()> + use<>> {
+        let latest = self.latest.take()?;
+        Some(async move { drop(tokio::time::timeout(FINISH_MAX, latest).await) })
     }
 }
 
@@ -56,11 +60,14 @@ impl Shard {
         }
         // An ended connection leaves the messages in the queue.
         let Some((id, version)) = conn.inbox() else { return 0 };
-        let (filters, sent_upto) = (Filters::parse(&conn.subscriptions.filters), conn.attachment.resent_below);
-        let (passings, lost): (Vec<_>, Vec<u64>) = denied
-            .iter()
-            .map(|entry| pass_on_denied(&self.node, &id, version.incarnation, &filters, entry, sent_upto))
-            .unzip();
+        let member = Member::new(id, Giver::Connected(version), Filters::parse(&conn.subscriptions.filters));
+        let passing_on = conn.rare.as_ref().and_then(|rare| rare.passing_on.as_deref());
+        let begin = |entry: &Entry| match passing_on.is_some_and(|it| it.is_inherited(entry.seq)) {
+            // The earlier connection did not send it, or it would not have chosen another member.
+            true => member.pass_on(&self.node, entry, 0),
+            false => member.pass_on_denied(&self.node, entry, conn.attachment.resent_below),
+        };
+        let (passings, lost): (Vec<_>, Vec<u64>) = denied.iter().map(begin).unzip();
         self.remove_when_passed(conn, passings);
         lost.iter().sum()
     }
@@ -73,36 +80,31 @@ impl Shard {
         if open.is_empty() {
             return;
         }
-        let (me, shard) = (conn.me, Rc::clone(self));
+        let (me, shard, (settling, latest)) = (conn.me, Rc::clone(self), oneshot::channel());
         let passing_on = conn.rare().passing_on.get_or_insert_default();
         passing_on.kept.extend(open.iter().map(|passing| passing.seq));
-        let attempt = passing_on.attempts.token();
+        let earlier = passing_on.latest.replace(latest);
         self.spawn_for(me, async move {
-            let (mut done, mut failed) = (Vec::new(), Vec::new());
-            for mut passing in open {
-                match passing.settle().await {
-                    Ok(()) => done.push(passing.seq),
-                    Err(error) => {
-                        debug!(client = %id.client, %error, "a message that this client may not receive could not be queued for another member of its shared subscription yet");
-                        failed.push(passing);
-                    }
-                }
+            if let Some(earlier) = earlier {
+                drop(earlier.await);
             }
-            shard.stop_keeping(me, done.iter().copied());
-            shard.remove_entries(&id, version, done);
-            drop(attempt);
-            if !failed.is_empty() {
+            let settled = Passing::settle_all(&shard.node, open).await;
+            shard.count_dropped(counters::NOT_AUTHORIZED, settled.lost);
+            shard.stop_keeping(me, settled.done.iter().copied());
+            shard.remove_entries(&id, version, settled.done);
+            drop(settling);
+            if let Err(error) = settled.result {
+                debug!(client = %id.client, %error, "a message that this client may not receive could not be queued for another member of its shared subscription yet");
                 tokio::time::sleep(PASS_AGAIN).await;
-                shard.pass_on_again(me, failed);
+                shard.pass_on_again(me, settled.failed);
             }
         });
     }
 
     /// Repeats failed inserts, unless the connection has ended. The next connection finds the messages in the queue.
     fn pass_on_again(self: &Rc<Self>, me: SessionRef, mut failed: Vec<Passing>) {
-        let Some(conn) = self.find(me) else { return };
-        let Some((id, _)) = conn.borrow().inbox() else { return };
-        let lost = failed.iter_mut().map(|passing| passing.repeat(&self.node, &id.tenant)).sum();
+        let Some(conn) = self.find(me).filter(|conn| conn.borrow().inbox().is_some()) else { return };
+        let lost = failed.iter_mut().map(|passing| passing.repeat(&self.node)).sum();
         self.count_dropped(counters::NOT_AUTHORIZED, lost);
         self.stop_keeping(me, failed.iter().map(|passing| passing.seq));
         self.remove_when_passed(&mut conn.borrow_mut(), failed);

@@ -5,12 +5,12 @@ use super::Shard;
 use super::ask::ask_subscriptions;
 use super::connection::Conn;
 use crate::delivery::live::SessionRef;
-use crate::delivery::routing::{Filters, pass_on};
+use crate::delivery::routing::{Filters, Member, Passing};
 use crate::records::counters;
 use crate::records::refusals::Reason;
 use base_types::{ClientKey, QoS, SubscriptionFilter, SubscriptionOptions, TopicName};
 use dist_worker::api::Route;
-use inbox_api::{Attached, Commit, InboxError, SessionVersion, WillFate};
+use inbox_api::{Attached, Commit, Giver, InboxError, SessionVersion, WillFate};
 use mqtt_auth::{Principal, Ruling};
 use mqtt_codec::ReasonCode;
 use mqtt_session::{Event, SubscribeEntry};
@@ -238,7 +238,8 @@ impl Withdrawal<'_> {
     /// those of a shared subscription.
     async fn drop_messages(&self, mut from: u64) -> Result<(), InboxError> {
         let Self { shard, id, version, denied, kept } = self;
-        let (node, filters) = (&shard.node, Filters::new(denied.iter().cloned()));
+        let node = &shard.node;
+        let member = Member::new((*id).clone(), Giver::Connected(*version), Filters::new(denied.iter().cloned()));
         loop {
             let mut entries = node.inbox.fetch(id, *version, from, PAGE, PAGE_BYTES).await?;
             let Some(last) = entries.last() else { return Ok(()) };
@@ -246,17 +247,11 @@ impl Withdrawal<'_> {
             entries
                 .retain(|entry| any_matches(denied, &entry.message.topic) && !any_matches(kept, &entry.message.topic));
             let (passings, lost): (Vec<_>, Vec<u64>) =
-                entries.iter().map(|entry| pass_on(node, &id.tenant, &filters, entry)).unzip();
-            let (mut done, mut result) = (Vec::new(), Ok(()));
-            for mut passing in passings {
-                match passing.settle().await {
-                    Ok(()) => done.push(passing.seq),
-                    Err(error) => result = Err(error),
-                }
-            }
-            node.inbox.commit(id, *version, Commit { done, ..Commit::default() }).await?;
-            shard.count_dropped(counters::NOT_AUTHORIZED, lost.iter().sum());
-            result?;
+                entries.iter().map(|entry| member.pass_on(node, entry, 0)).unzip();
+            let settled = Passing::settle_all(node, passings).await;
+            node.inbox.commit(id, *version, Commit { done: settled.done, ..Commit::default() }).await?;
+            shard.count_dropped(counters::NOT_AUTHORIZED, settled.lost + lost.iter().sum::<u64>());
+            settled.result?;
             tokio::task::coop::consume_budget().await;
         }
     }

@@ -57,6 +57,7 @@ impl Inbox {
             retained_due: Vec::new(),
             unfreed: 0..0,
             ended_subscriptions: 0,
+            leaving: Vec::new(),
         }
     }
 

@@ -147,6 +147,7 @@ pub fn nothing_attached() -> Attached {
         retained_due: Vec::new(),
         unfreed: 0..0,
         ended_subscriptions: 0,
+        leaving: Vec::new(),
     }
 }
 

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use dist_worker::api::{Receiver, Route};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
-use inbox_api::SubscriptionPage;
+use inbox_api::{Giver, SubscriptionPage};
 use management::Condition;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -29,7 +29,11 @@ pub struct Ended {
 
 impl Ended {
     fn as_member(&self) -> Member {
-        Member::new(self.inbox.clone(), self.incarnation, Filters::new(self.subscriptions.iter().cloned()))
+        Member::new(
+            self.inbox.clone(),
+            Giver::Ended(self.incarnation),
+            Filters::new(self.subscriptions.iter().cloned()),
+        )
     }
 
     fn into_routes(self) -> impl Iterator<Item = Route> {
@@ -280,7 +284,7 @@ pub async fn run_ended(node: Arc<Node>, mut ended: mpsc::Receiver<Ended>, stop: 
         let mut settled = removed.map_err(|error| error.to_string());
         for member in members {
             if settled.is_ok() {
-                settled = member.pass_on(&node).await.map_err(|error| error.to_string());
+                settled = member.pass_on_left(&node).await.map_err(|error| error.to_string());
             }
         }
         if settled.is_ok() {

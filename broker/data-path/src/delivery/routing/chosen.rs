@@ -1,7 +1,7 @@
 //! Chooses another member of a shared subscription if the session of the chosen one ends before the message is queued.
 
 use super::Picked;
-use super::redistribute::TRIES;
+use super::handover::TRIES;
 use crate::delivery::node::Node;
 use crate::records::counters;
 use base_types::{ClientKey, Message, QoS, TenantId};

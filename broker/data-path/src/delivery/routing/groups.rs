@@ -10,7 +10,7 @@ use crate::delivery::routing::to_receiver;
 use crate::records::counters;
 use base_types::{ClientId, ClientKey, Message, NodeId, NodeRun, QoS, SharedFilter, SharedMode, TenantId};
 use dist_worker::api::{GroupMatch, InboxMatch, Matches};
-use inbox_api::{GroupId, Groups, InboxFuture, InboxReceiver, InsertOutcome};
+use inbox_api::{GroupId, Groups, InboxReceiver};
 use smallvec::SmallVec;
 use std::hash::{Hash, Hasher};
 use std::sync::Arc;
@@ -24,15 +24,6 @@ pub(crate) enum Picked {
     Node(NodeId),
     /// Persistent session.
     Inbox(InboxMatch),
-}
-
-/// Result of sending a message to the chosen member of a shared subscription.
-pub(super) enum Sent {
-    ToNobody,
-    /// The member has no stored queue.
-    Directly,
-    /// The member has the message only if this insert succeeds.
-    ToQueue(InboxFuture<Vec<InsertOutcome>>),
 }
 
 impl Node {
@@ -206,45 +197,23 @@ impl Node {
         message: &Arc<Message>,
         tried: &[NodeId],
     ) -> bool {
-        match self.send_to_member(picked, tenant, shared, message, tried) {
-            Sent::ToNobody => false,
-            Sent::Directly => true,
-            Sent::ToQueue(inserted) => {
-                let node = Arc::clone(self);
+        match picked {
+            None => return false,
+            Some(Picked::Live(target)) => self.deliver_from_outside(message, &mut vec![target]),
+            Some(Picked::Node(node)) => {
+                self.send_to_node(node, tenant, &BatchTarget::Group(shared.clone()), message, tried);
+            }
+            Some(Picked::Inbox(inbox)) => {
+                let Some(receiver) = self.inbox_receiver(tenant, shared, inbox, message) else { return false };
+                let (node, inserted) = (Arc::clone(self), self.queue(insert_for(tenant, message, receiver)));
                 base_task::critical("shared delivery").spawn(async move {
                     if inserted.await.is_err() {
                         node.metrics.node().dropped.inc(counters::UNAVAILABLE);
                     }
                 });
-                true
             }
         }
-    }
-
-    /// Like [`Self::deliver_to_member`], but leaves the outcome of an insert to the caller.
-    pub(super) fn send_to_member(
-        self: &Arc<Self>,
-        picked: Option<Picked>,
-        tenant: &TenantId,
-        shared: &SharedFilter,
-        message: &Arc<Message>,
-        tried: &[NodeId],
-    ) -> Sent {
-        match picked {
-            None => Sent::ToNobody,
-            Some(Picked::Live(target)) => {
-                self.deliver_from_outside(message, &mut vec![target]);
-                Sent::Directly
-            }
-            Some(Picked::Node(node)) => {
-                self.send_to_node(node, tenant, &BatchTarget::Group(shared.clone()), message, tried);
-                Sent::Directly
-            }
-            Some(Picked::Inbox(inbox)) => match self.inbox_receiver(tenant, shared, inbox, message) {
-                Some(receiver) => Sent::ToQueue(self.queue(insert_for(tenant, message, receiver))),
-                None => Sent::ToNobody,
-            },
-        }
+        true
     }
 }
 

@@ -1,0 +1,138 @@
+//! Moves a queued message to another member of a shared subscription. The session store lets only one member have it,
+//! however often this is interrupted and repeated.
+
+use crate::delivery::node::Node;
+use crate::delivery::routing::Picked;
+use crate::delivery::routing::denials::Denials;
+use crate::records::counters;
+use base_types::{Message, SharedFilter, TenantId};
+use inbox_api::{InboxError, InboxFuture, Insert, InsertOutcome, Origin};
+use std::sync::Arc;
+
+/// Maximum number of further attempts to give a message to another member of a shared subscription, if the session of
+/// the chosen member no longer exists.
+pub(super) const TRIES: usize = 8;
+
+/// Members that may be chosen for a message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Candidates {
+    /// Members that were denied the message come last.
+    All,
+    NotDenied,
+    /// The message is dropped, unless an interrupted handover has chosen a member.
+    Nobody,
+}
+
+/// Copy of a queued message for one shared subscription.
+pub(super) struct Handover {
+    pub(super) tenant: TenantId,
+    pub(super) origin: Origin,
+    pub(super) group: Arc<SharedFilter>,
+    pub(super) message: Arc<Message>,
+    pub(super) candidates: Candidates,
+}
+
+/// Insert that takes a message from its old queue.
+struct Attempt {
+    inserted: InboxFuture<Vec<InsertOutcome>>,
+    /// Chosen member, if it has no queue. It gets the message after the insert.
+    direct: Option<Picked>,
+}
+
+impl Handover {
+    /// Chooses a member and sends the insert. Returns `None` if there is no member.
+    fn attempt(&self, node: &Node) -> Option<Attempt> {
+        let Self { tenant, group, message, .. } = self;
+        let picked = match self.candidates {
+            Candidates::All => Some(node.pick_member(tenant, group, message, &[])?),
+            Candidates::NotDenied => Some(node.pick_except(tenant, group, message, &[], &Denials::of(message))?),
+            Candidates::Nobody => None,
+        };
+        let (receivers, direct) = match picked {
+            Some(Picked::Inbox(member)) => (vec![node.inbox_receiver(tenant, group, member, message)?], None),
+            direct => (Vec::new(), direct),
+        };
+        let (tenant, message, origin) = (tenant.clone(), Arc::clone(message), self.origin.clone());
+        let inserted = node.inbox.insert(Insert { tenant, message, receivers, origin, chain: None });
+        Some(Attempt { inserted, direct })
+    }
+
+    /// Waits for an attempt, and makes further ones if the chosen session has ended. Returns whether a member has the
+    /// message.
+    async fn finish(&self, node: &Arc<Node>, mut attempt: Attempt) -> Result<bool, InboxError> {
+        let mut retries = 0..TRIES;
+        loop {
+            let Attempt { inserted, direct } = attempt;
+            let outcomes = inserted.await.inspect_err(|error| {
+                // The message may have left its queue, and then the retry finds nothing to deliver.
+                if *error == InboxError::Unknown && direct.is_some() {
+                    node.metrics.node().dropped.inc(counters::UNAVAILABLE);
+                }
+            })?;
+            match outcomes.first() {
+                None => return Ok(node.deliver_to_member(direct, &self.tenant, &self.group, &self.message, &[])),
+                Some(InsertOutcome::NoInbox) => node.inbox.linearize().await.map_err(|_| InboxError::Unknown)?,
+                Some(_) => return Ok(true),
+            }
+            let Some(next) = retries.next().and_then(|_| self.attempt(node)) else { return Ok(false) };
+            attempt = next;
+        }
+    }
+}
+
+/// Queued message on its way to other members. It must stay in its queue until [`Self::is_done`].
+#[must_use]
+pub(crate) struct Passing {
+    pub(crate) seq: u64,
+    under_way: Vec<(Handover, Attempt)>,
+    failed: Vec<Handover>,
+}
+
+/// Outcome of [`Passing::settle_all`].
+pub(crate) struct Settled {
+    /// Numbers of the messages that can be removed from their queue.
+    pub(crate) done: Vec<u64>,
+    /// Number of copies that count as dropped.
+    pub(crate) lost: u64,
+    pub(crate) failed: Vec<Passing>,
+    /// Error of the last failed message.
+    pub(crate) result: Result<(), InboxError>,
+}
+
+impl Passing {
+    pub(super) fn new(seq: u64) -> Self {
+        Self { seq, under_way: Vec::new(), failed: Vec::new() }
+    }
+
+    pub(crate) fn is_done(&self) -> bool {
+        self.under_way.is_empty() && self.failed.is_empty()
+    }
+
+    /// Sends one copy. Returns whether there was a member.
+    pub(super) fn begin(&mut self, node: &Node, handover: Handover) -> bool {
+        handover.attempt(node).map(|attempt| self.under_way.push((handover, attempt))).is_some()
+    }
+
+    /// Sends the failed copies again. Returns how many found no member.
+    pub(crate) fn repeat(&mut self, node: &Node) -> u64 {
+        std::mem::take(&mut self.failed).into_iter().map(|handover| u64::from(!self.begin(node, handover))).sum()
+    }
+
+    /// Waits for all copies of these messages, and delivers those for members without a queue, in order.
+    pub(crate) async fn settle_all(node: &Arc<Node>, passings: Vec<Self>) -> Settled {
+        let mut settled = Settled { done: Vec::new(), lost: 0, failed: Vec::new(), result: Ok(()) };
+        for mut passing in passings {
+            for (handover, attempt) in std::mem::take(&mut passing.under_way) {
+                match handover.finish(node, attempt).await {
+                    Ok(is_passed_on) => settled.lost += u64::from(!is_passed_on),
+                    Err(error) => {
+                        passing.failed.push(handover);
+                        settled.result = Err(error);
+                    }
+                }
+            }
+            if passing.is_done() { settled.done.push(passing.seq) } else { settled.failed.push(passing) }
+        }
+        settled
+    }
+}
