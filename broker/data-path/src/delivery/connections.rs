@@ -14,9 +14,9 @@
 //! After a partition, two nodes may have a connection of the same client. So a node that joins or returns, or that did
 //! not confirm an announcement, gets the complete list of connections from each other node.
 //!
-//! A connection that has come and gone meanwhile matters too: its number makes the messages of an older connection
-//! count as late. Unless their sessions are stored, nothing else tells the older one. So the complete list is followed
-//! by the connections that the node has accepted last, whether or not they have ended ([`List::Accepted`]).
+//! A connection that has come and gone meanwhile has replaced the older one too, and its number can make the older
+//! one's messages count as late. The store ends the older connection only if that has a stored session. So the complete
+//! list is followed by the connections that the node has accepted last, even if they have ended ([`List::Accepted`]).
 
 use crate::delivery::live::SessionRef;
 use crate::delivery::mailbox::ShardCommand;
@@ -73,7 +73,7 @@ pub(crate) struct ClientConnection {
 enum List {
     /// Connections that are open.
     Open = 1,
-    /// Accepted connections without a stored session, which may have ended. Release 0.3.0 refuses this list.
+    /// Accepted connections, which may have ended. Release 0.3.0 refuses this list.
     Accepted = 2,
 }
 
@@ -166,7 +166,7 @@ impl ClientConnections {
         announcement
     }
 
-    /// Records that a connection without a stored session is accepted, for nodes that have missed its announcement.
+    /// Records that a connection is accepted, for nodes that have missed its announcement.
     pub(crate) fn record_accepted(&self, connection: ClientConnection) {
         // The name may share the buffer of its CONNECT.
         let connection = ClientConnection { user: ByteString::from(&*connection.user), ..connection };

@@ -509,7 +509,8 @@ impl Shard {
                     for (filter, options) in attached.subscriptions.iter().filter(|it| it.0.stream().is_some()) {
                         self.resume_stream(conn, SubscribeEntry { filter: filter.clone(), options: *options });
                     }
-                } else if self.node.other_nodes.is_in_cluster()
+                }
+                if self.node.other_nodes.is_in_cluster()
                     && let Some((_, own)) = self.node.registry.find_claim(&id).filter(|claim| claim.0 == conn.me)
                 {
                     self.node.client_connections.record_accepted(own);

@@ -1,5 +1,6 @@
 //! Tests of client ids that are used on both sides of a network partition.
 
+use super::detach_test::with_will;
 use crate::testing::{Cluster, Device, Member, clean, persistent, publish, until};
 use async_trait::async_trait;
 use base_types::{ClientId, ClientKey, QoS, TenantId};
@@ -57,6 +58,21 @@ async fn a_connection_ends_after_a_partition_in_which_its_client_came_and_went_e
     let mut device = cluster.connect(0, clean(Version::V5, "device")).await;
     device.publish(publish("t", "back", QoS::AtLeastOnce, 1)).await;
     assert_eq!(subscriber.payload().await, "back");
+}
+
+#[tokio::test]
+async fn a_connection_ends_after_a_partition_in_which_its_client_had_a_stored_session_elsewhere() {
+    let cluster = Cluster::start(2).await;
+    let mut subscriber = cluster.connect(1, clean(Version::V5, "subscriber")).await;
+    subscriber.subscribe("t", QoS::AtLeastOnce).await;
+    let mut meter = cluster.connect(0, clean(Version::V5, "meter")).await;
+    let mut pump = cluster.connect(0, clean(Version::V5, "pump")).await;
+    cluster.cut(0, 1);
+    visit(&cluster, with_will(clean(Version::V5, "meter")), &mut subscriber).await;
+    visit(&cluster, persistent(Version::V5, "pump"), &mut subscriber).await;
+    cluster.links.heal();
+    assert!(is_taken_over(&mut meter).await, "the newer connection had a will");
+    assert!(is_taken_over(&mut pump).await, "the newer connection had a persistent session");
 }
 
 #[tokio::test]
