@@ -166,6 +166,13 @@ impl ClientConnections {
         announcement
     }
 
+    /// Waits until the connections of a client that have ended on other nodes have released its session, as long as
+    /// CONNACK would. Ends no connection: it announces one without a number or a user, which never stays ([`stays`]).
+    pub(crate) async fn until_released(&self, id: &ClientKey) {
+        let nobody = ClientConnection { id: id.clone(), user: ByteString::new(), stamp: ConnectionNumber(0) };
+        self.tell(nobody).arrived().await;
+    }
+
     /// Records that a connection is accepted, for nodes that have missed its announcement.
     pub(crate) fn record_accepted(&self, connection: ClientConnection) {
         // The name may share the buffer of its CONNECT.

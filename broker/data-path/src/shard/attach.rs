@@ -192,6 +192,11 @@ impl Shard {
         if !self.is_stranger(client, id) {
             return Ok(());
         }
+        // The owner may have just ended the session with a DISCONNECT that is not committed yet.
+        if let Some(ended) = self.node.registry.find(id).filter(|_| !self.node.registry.is_open(id)) {
+            self.kick(id, ended, ReasonCode::SessionTakenOver).await;
+        }
+        self.node.client_connections.until_released(id).await;
         let caught_up = Box::pin(self.node.inbox.linearize_range(self.node.inbox.number_of(id)));
         if matches!(tokio::time::timeout_at(deadline, caught_up).await, Ok(Ok(()))) {
             return Ok(());

@@ -1,11 +1,11 @@
-//! Tests of client ids that are used on both sides of a network partition.
+//! Tests of client ids that are used on several nodes, for example on both sides of a network partition.
 
 use super::detach_test::with_will;
-use crate::testing::{Cluster, Device, Member, clean, persistent, publish, until};
+use crate::testing::{Cluster, Device, Fate, Member, clean, persistent, publish, until};
 use async_trait::async_trait;
 use base_types::{ClientId, ClientKey, QoS, TenantId};
 use mqtt_auth::{Access, AccessConfig, Answer, ConnectInfo, Grant, Provider, UserName};
-use mqtt_codec::{Connect, Packet, ReasonCode, Version};
+use mqtt_codec::{Connect, Disconnect, Packet, ReasonCode, Version};
 use retain_store::RetainConfig;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -124,4 +124,46 @@ async fn a_stranger_at_a_node_that_is_behind_does_not_end_the_connection_of_the_
     assert_eq!(ack.reason_code, ReasonCode::ClientIdentifierNotValid);
     device.send(Packet::PingReq).await;
     assert_eq!(device.answer().await, Some(Packet::PingResp));
+}
+
+#[tokio::test]
+async fn another_user_gets_a_client_id_whose_owner_has_just_ended_its_session() {
+    let id = ClientKey { tenant: TenantId::default(), client: ClientId::new("device").unwrap() };
+    for member in [1, 0] {
+        let cluster = start(2).await;
+        let (Member { node, at, .. }, store) = (&cluster.members[member], &cluster.members[0].to_inboxes);
+        let connect = Connect { username: Some("ann".into()), ..persistent(Version::V5, "device") };
+        let mut owner = cluster.connect(0, connect).await;
+        until("the node knows the session", || node.inbox.is_persistent(&id)).await;
+        store.doom("", Fate::Late);
+        owner.send(Packet::Disconnect(Disconnect { session_expiry_interval: Some(0), ..Disconnect::default() })).await;
+        until("the session is being ended", || store.has_come()).await;
+
+        cluster.skip(Duration::from_secs(1));
+        let before = node.clock.now();
+        let mut successor = Device::begin(*at, of("bob", "device")).await;
+        until("the login waits for a confirmation", || node.confirmation.is_wanted_since(before)).await;
+        node.confirm_routes().await.unwrap();
+        node.shards_have_delivered().await;
+        store.release().await;
+
+        let Some(Packet::ConnAck(ack)) = successor.answer().await else { panic!("the login got no CONNACK") };
+        assert_eq!(ack.reason_code, ReasonCode::Success, "at node {member}");
+    }
+}
+
+#[tokio::test]
+async fn a_stranger_does_not_end_the_connection_of_an_owner_who_is_still_connected() {
+    let cluster = start(2).await;
+    let connect = Connect { username: Some("ann".into()), ..persistent(Version::V5, "device") };
+    let id = ClientKey { tenant: TenantId::default(), client: ClientId::new("device").unwrap() };
+    let mut owner = cluster.connect(0, connect).await;
+    for Member { node, at, .. } in &cluster.members {
+        until("the node knows the session", || node.inbox.is_persistent(&id)).await;
+        let mut stranger = Device::begin(*at, of("bob", "device")).await;
+        let Some(Packet::ConnAck(ack)) = stranger.answer().await else { panic!("the stranger got no CONNACK") };
+        assert_eq!(ack.reason_code, ReasonCode::ClientIdentifierNotValid);
+        owner.send(Packet::PingReq).await;
+        assert_eq!(owner.answer().await, Some(Packet::PingResp));
+    }
 }
