@@ -6,7 +6,7 @@ use super::connection::Conn;
 use super::detach::WillTarget;
 use super::pass_on::PassingOn;
 use super::takeover::{TAKEOVER_WAIT, taken_over};
-use crate::delivery::confirmation::{CLIENT_TIMEOUT, FRESH_WAIT};
+use crate::delivery::confirmation::FRESH_WAIT;
 use crate::delivery::connections::{Announcement, ClientConnection, ConnectionNumber};
 use crate::delivery::latest_connections::{PublisherConnection, SETTLES};
 use crate::delivery::live::SessionRef;
@@ -158,7 +158,7 @@ impl Shard {
         if question.is_none() && user.is_none() {
             return self.take_session(conn, id, request, Ruling::Allowed, None);
         }
-        let (me, shard, began) = (conn.me, Rc::clone(self), Instant::now());
+        let (me, shard) = (conn.me, Rc::clone(self));
         self.spawn_for(me, async move {
             let will_ruling = match question {
                 Some((client, will)) => ask(&client, &[will]).await.pop().unwrap_or(Ruling::Denied),
@@ -168,12 +168,6 @@ impl Shard {
                 && let Err(error) = shard.confirm_before_claim(me, &user, &id).await
             {
                 return shard.finish_attach(me, id, false, Err(error));
-            }
-            // A client that has given up may be connected elsewhere by now, and must not lose its session there.
-            if began.elapsed() > CLIENT_TIMEOUT
-                && let Some(conn) = shard.find(me).filter(|conn| conn.borrow().is_closed_by_client())
-            {
-                return conn.borrow_mut().abort();
             }
             shard.take_session_later(me, id, request, will_ruling, None);
         });
@@ -264,6 +258,11 @@ impl Shard {
         will_ruling: Ruling,
         recount: Option<Recount>,
     ) -> Vec<Event> {
+        // A client that has given up may be connected elsewhere by now, and must not lose its session there.
+        if conn.has_abandoned_login(self.node.clock.now()) {
+            conn.abort();
+            return Vec::new();
+        }
         let claimed = match self.claim(conn, &id, &request, will_ruling, recount) {
             Ok(claimed) => claimed,
             Err(Unclaimed::Refused(reason)) => return vec![Event::Attached(Err(reason))],

@@ -4,7 +4,7 @@ use super::Shard;
 use super::connection::Conn;
 use super::takeover::taken_over;
 use crate::delivery::arrival::BridgeLogin;
-use crate::delivery::confirmation::FRESH_WAIT;
+use crate::delivery::confirmation::{CLIENT_TIMEOUT, FRESH_WAIT};
 use crate::delivery::live::SessionRef;
 use crate::records::refusals::Reason;
 use crate::tenants::Tenant;
@@ -40,6 +40,8 @@ pub(super) struct Identity {
     pub(super) principal: Option<Principal>,
     /// Time at which the login ends, and with it the connection, unless the client authenticates again before.
     pub(super) valid_until: Option<Instant>,
+    /// Time of the client's latest CONNECT or AUTH.
+    requested_at: Option<Instant>,
     /// Whether the client id is registered for this connection.
     pub(super) is_claimed: bool,
     /// Set if the client is a bridge that runs in this node.
@@ -81,6 +83,7 @@ impl Identity {
             accepted: None,
             principal: None,
             valid_until: None,
+            requested_at: None,
             is_claimed: false,
             bridge: None,
             permissions: Permissions::nothing(0),
@@ -144,6 +147,15 @@ impl Identity {
     }
 }
 
+impl Conn {
+    /// Returns whether the client has closed its connection during a slow login. After a quick one, it may only have
+    /// sent its messages without waiting for CONNACK.
+    pub(super) fn has_abandoned_login(&self, now: Instant) -> bool {
+        let is_slow = self.identity.requested_at.is_some_and(|at| now.saturating_duration_since(at) > CLIENT_TIMEOUT);
+        is_slow && self.is_closed_by_client()
+    }
+}
+
 /// Returns a tenant's settings without those that would keep a bridge from queuing messages.
 pub(super) fn for_bridge(settings: &Settings) -> Arc<Settings> {
     let max_session_expiry_seconds =
@@ -166,6 +178,7 @@ impl Shard {
     /// Authenticates a client after CONNECT or AUTH. Returns the outcome for the session if it is there at once, for
     /// example because the client needs no password. Otherwise passes it to the session later.
     pub(super) fn authenticate(self: &Rc<Self>, conn: &mut Conn, request: AuthRequest) -> Option<Event> {
+        conn.identity.requested_at = Some(self.node.clock.now());
         if !matches!(request, AuthRequest::Connect(_)) || !self.node.conditions.blocks_briefly(Activity::Connect) {
             return self.log_in(conn, request);
         }

@@ -14,9 +14,10 @@ use mqtt_auth::{
 use mqtt_codec::{Auth, Connect, ConnectProperties, Packet, ReasonCode, Version, Will};
 use retain_store::RetainConfig;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use stream_api::{Stage, Stream, StreamId};
+use tokio::sync::Notify;
 
 /// Provider that accepts a client with the password `badge:USER`, or with this text by the authentication method
 /// `BADGE`. The badge ends after the number of milliseconds behind a second colon, or at the time behind `@`.
@@ -305,4 +306,50 @@ async fn during_an_upgrade_a_renewed_login_that_denies_the_will_ends_the_connect
     device.send(by_auth(ReasonCode::ReAuthenticate, "badge:ann:narrow")).await;
     assert_eq!(reason(&mut device).await, ReasonCode::NotAuthorized);
     until("the will is dropped", || member.node.metrics.node().dropped.get(counters::WILL_NOT_AUTHORIZED) == 1).await;
+}
+
+/// Provider that accepts every client, but keeps the first one waiting for `answer`.
+#[derive(Default)]
+struct SlowOnce {
+    was_asked: AtomicBool,
+    answer: Notify,
+}
+
+#[async_trait]
+impl Provider for SlowOnce {
+    async fn login(&self, _: &ConnectInfo) -> Answer {
+        if !self.was_asked.swap(true, Ordering::Relaxed) {
+            self.answer.notified().await;
+        }
+        Answer::Accept(Grant::to(UserName::new("ann").unwrap()))
+    }
+}
+
+#[tokio::test]
+async fn a_slow_login_whose_client_has_given_up_does_not_end_its_next_connection() {
+    let connect = |id| with_password(clean(Version::V5, id), "ann", "a");
+    for node in [0, 1] {
+        let provider = Arc::new(SlowOnce::default());
+        let access = Access::open(AccessConfig::default()).unwrap().with_providers([provider.clone() as _]);
+        let cluster = Cluster::start_with(2, RetainConfig::default(), access).await;
+        let first = &cluster.members[0];
+        let abandoned = Device::begin(first.at, connect("c")).await;
+        until("the provider has the login", || provider.was_asked.load(Ordering::Relaxed)).await;
+        cluster.skip(Duration::from_secs(2));
+        drop(abandoned);
+        // The shards get new clients in turn. One that has served a client has polled its other sockets too.
+        for _ in 0..first.node.shards.len() {
+            cluster.connect(0, connect("other")).await;
+        }
+        let mut device = cluster.connect(node, connect("c")).await;
+
+        provider.answer.notify_one();
+        let is_dropped = || first.node.metrics.node().refused.get(counters::TRANSPORT_CLOSED) == 1;
+        tokio::select! {
+            () = until("the slow login is dropped", is_dropped) => {}
+            end = device.answer() => panic!("the connection to node {node} ended with {end:?}"),
+        }
+        device.send(Packet::PingReq).await;
+        assert_eq!(device.answer().await, Some(Packet::PingResp));
+    }
 }
