@@ -285,6 +285,22 @@ impl Cluster {
     }
 
     pub async fn start_divided(size: u64, retain_config: RetainConfig, access: Access, division: Division) -> Self {
+        Self::launch(size, retain_config, access, division, 1).await
+    }
+
+    /// Starts a cluster whose nodes are configured to be far apart.
+    pub async fn start_distant(size: u64, timing_factor: u32) -> Self {
+        let access = Access::open(AccessConfig::default()).unwrap();
+        Self::launch(size, RetainConfig::default(), access, Division::Whole, timing_factor).await
+    }
+
+    async fn launch(
+        size: u64,
+        retain_config: RetainConfig,
+        access: Access,
+        division: Division,
+        timing_factor: u32,
+    ) -> Self {
         let links = MemHub::default();
         let stop = CancellationToken::new();
         let skipping = Arc::new(Skipping::default());
@@ -343,7 +359,7 @@ impl Cluster {
                 shard_count: 2,
                 mesh: Arc::new(links.enter(runs[at])),
                 is_in_cluster: size > 1,
-                timing_factor: 1,
+                timing_factor,
             });
             events.connect(&node);
             let read_by_publish = Arc::new(routes.on(at));

@@ -9,7 +9,7 @@ use super::connection::Conn;
 use super::outcome::Known;
 use super::publish::{Batch, ShardCourier};
 use crate::delivery::commits::{self, Commits};
-use crate::delivery::confirmation::{BOUND, CLIENT_TIMEOUT, FRESH_WAIT};
+use crate::delivery::confirmation::{BOUND, FRESH_WAIT};
 use crate::delivery::gate::Permit;
 use crate::delivery::latest_connections::PublisherConnection;
 use crate::delivery::publish::{Dispatched, Publication, Reach};
@@ -179,8 +179,8 @@ impl Shard {
     }
 
     /// Returns whether the publisher has connected to another node while its message waited here. Newer messages from
-    /// that node may already have been delivered. Returns false without a check if the message waited for at most
-    /// [`CLIENT_TIMEOUT`]. Returns true if no leader confirms in time where the publisher is connected.
+    /// that node may already have been delivered. Returns false without a check if the message waited too briefly for
+    /// the client to give up. Returns true if no leader confirms in time where the publisher is connected.
     async fn has_moved(
         &self,
         (inbox, version): &(ClientKey, SessionVersion),
@@ -188,7 +188,7 @@ impl Shard {
         checked: &mut Option<Instant>,
     ) -> bool {
         let now = self.node.clock.now();
-        if now.saturating_duration_since(since) <= CLIENT_TIMEOUT {
+        if now.saturating_duration_since(since) <= self.node.confirmation.timeout() {
             return false;
         }
         // This process may have been suspended, so its knowledge of the session may be old. One answer serves all
@@ -212,6 +212,8 @@ mod tests {
     use crate::testing::{Cluster, Fate, clean, persistent, publish, until};
     use base_types::QoS;
     use mqtt_codec::{Packet, Publish, Version};
+    use std::sync::atomic::Ordering;
+    use std::time::Duration;
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_qos_2_message_whose_node_fails_before_the_delivery_is_counted() {
@@ -235,6 +237,25 @@ mod tests {
             second.publish(publish("t", "next", QoS::AtLeastOnce, 2)).await;
             assert_eq!(subscriber.payload().await, "next");
         }
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_commit_that_takes_seconds_between_distant_nodes_needs_no_second_confirmation() {
+        let cluster = Cluster::start_distant(2, 20).await;
+        let member = &cluster.members[1];
+        let mut subscriber = cluster.connect(0, clean(Version::V5, "subscriber")).await;
+        subscriber.subscribe("t", QoS::ExactlyOnce).await;
+        let mut publisher = cluster.connect(1, persistent(Version::V5, "publisher")).await;
+        member.to_inboxes.doom("slow", Fate::Unheard);
+        publisher.send(Packet::Publish(publish("t", "slow", QoS::ExactlyOnce, 1))).await;
+        until("the packet id is stored", || member.to_inboxes.has_come()).await;
+        member.to_inboxes.is_electing.store(true, Ordering::Relaxed);
+        cluster.skip(Duration::from_secs(2));
+        member.to_inboxes.release().await;
+
+        assert!(matches!(publisher.answer().await, Some(Packet::PubRec(_))));
+        assert_eq!(member.node.metrics.node().dropped.get(counters::UNAVAILABLE), 0);
+        assert_eq!(subscriber.payload().await, "slow");
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
