@@ -158,8 +158,11 @@ fn a_backup_without_quorum_has_the_sessions_that_a_stuck_promotion_has_frozen() 
     let refusal = standby.and_then(|node| node["stopRefuses"].as_str());
     assert!(refusal.is_some_and(|why| why.contains("the promotion of west")), "{nodes}");
     cluster.kill(2)?;
-    let backup = format!("backup create {} --without-quorum", scratch.path().join("backup").display());
-    until_says(&cluster, 0, &backup, true, "backed up 1 session")
+    let backup = |name: &str| format!("backup create {} --without-quorum", scratch.path().join(name).display());
+    until_says(&cluster, 0, &backup("frozen"), true, "backed up 1 session")?;
+    cluster.kill(0)?;
+    launch(&mut cluster, 0, "region=east")?;
+    until_says(&cluster, 0, &backup("restarted"), true, "backed up 1 session")
 }
 
 #[test]

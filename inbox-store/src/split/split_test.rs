@@ -8,7 +8,7 @@ use crate::schema::lossless::Lossless;
 use crate::store::store_test::{eventually, filter, payloads, settle, with_will};
 use crate::store::{Division, InboxStore, RANGES, RangeParts};
 use crate::testing::{START, attach, client, inbox, insert, message, to};
-use crate::{InboxConfig, InboxCoproc, InboxHandle};
+use crate::{InboxConfig, InboxCoproc, InboxHandle, RangeChoice};
 use async_trait::async_trait;
 use base_kv_api::testing::{MemGroup, MemReplica};
 use base_kv_api::{Answerer, KvError, KvRead, MutateError, MutateFuture, RangeClient, RangeId, Visit};
@@ -537,6 +537,17 @@ async fn a_promotion_takes_the_sessions_back_to_the_single_range_although_a_repl
     other.insert(from("p", b"after", &receivers)).await.unwrap();
     let version = cluster.attach(1, attach(&name, 100)).await;
     assert_eq!(cluster.queue(1, &name, version).await, [b"before".to_vec(), b"after".to_vec()]);
+}
+
+#[tokio::test]
+async fn a_backup_can_read_a_new_range_before_its_node_uses_it() {
+    let (cluster, mut read) = (Cluster::new(), Vec::new());
+    let taken = cluster.stores[0].snapshot(RangeChoice::Numbered(&[9]), &mut |sessions| {
+        read = sessions.ranges();
+        Ok(())
+    });
+    taken.unwrap();
+    assert_eq!(read, [1]);
 }
 
 #[tokio::test]

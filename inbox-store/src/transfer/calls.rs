@@ -91,7 +91,12 @@ impl InboxStore {
         choice: RangeChoice<'_>,
         with: &mut dyn FnMut(&SessionSnapshot<'_>) -> Result<(), KvError>,
     ) -> Result<(), KvError> {
-        let wanted = self.ranges().all().iter().enumerate().filter(|(_, range)| match choice {
+        let ranges = match (choice, &self.spread) {
+            // A starting node may not know yet that these ranges have the sessions.
+            (RangeChoice::Numbered(numbers), Some(spread)) if !numbers.contains(&0) => &spread.ranges,
+            _ => self.ranges(),
+        };
+        let wanted = ranges.all().iter().enumerate().filter(|(_, range)| match choice {
             RangeChoice::All => true,
             RangeChoice::Led => range.leads(),
             RangeChoice::Numbered(numbers) => {

@@ -11,12 +11,14 @@ use crate::services::peers;
 use backup_file::{Head, Writer};
 use base_kv::Host;
 use base_kv_api::KvError;
+use base_kv_api::balance::ReplicaView;
+use base_region::{Fill, Handover, Part};
 use base_types::NodeId;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use hermod_data_path::delivery::node::Node;
 use hermod_data_path::sessions::SESSIONS;
-use inbox_store::RangeChoice;
+use inbox_store::{Division, RangeChoice};
 use management::ask;
 use management::model::SessionReplica;
 use std::collections::BTreeMap;
@@ -33,9 +35,10 @@ impl Backups {
 /// Returns this node's replicas of the ranges in which the sessions are now, except those that never got
 /// their sessions. Returns `None` while a recovery or promotion replaces one of them.
 fn own_replicas(node: &Node, host: &Host) -> Option<Vec<SessionReplica>> {
-    let is_in_use = |range: u64| node.inbox.division().is_some_and(|division| division.ranges().contains(&range));
-    let replicas = host
-        .readable_replicas(SESSIONS)?
+    let replicas = host.readable_replicas(SESSIONS)?;
+    let division = own_division(node, &replicas);
+    let is_in_use = |range: u64| division.is_some_and(|division| division.ranges().contains(&range));
+    let replicas = replicas
         .into_iter()
         .filter(|it| it.applied > 0 && is_in_use(it.range.id) && !node.inbox.replica_lacks_copies(it.range.id))
         .map(|it| SessionReplica {
@@ -45,6 +48,28 @@ fn own_replicas(node: &Node, host: &Host) -> Option<Vec<SessionReplica>> {
             applied: it.applied,
         });
     Some(replicas.collect())
+}
+
+/// Returns the ranges in which the sessions are now, as far as a node with these `replicas` can tell.
+fn own_division(node: &Node, replicas: &[ReplicaView]) -> Option<Division> {
+    let ranges = replicas.iter().filter(|it| it.applied > 0).map(|it| it.range.id);
+    let parts: Vec<_> = ranges.map(|id| (id, node.inbox.part_in_move(id))).collect();
+    correct_division(node.inbox.division(), &parts)
+}
+
+/// Corrects the `known` division by the `parts` that a node's replicas have in the move to eight ranges. A starting
+/// node first knows no division, and then takes range 0 for the one with the sessions. It learns nothing more while a
+/// promotion has frozen it.
+fn correct_division(known: Option<Division>, parts: &[(u64, Part)]) -> Option<Division> {
+    let proves_move = |part: Part| {
+        matches!(part, Part::Single { handover: Handover::Emptied, .. } | Part::New { fill: Fill::Serving, .. })
+    };
+    if parts.iter().any(|(_, part)| proves_move(*part)) {
+        return Some(Division::Spread);
+    }
+    let is_copy = |part: Part| matches!(part, Part::New { fill: Fill::Partial | Fill::Sealed, .. });
+    let first = parts.iter().filter(|(_, part)| !is_copy(*part)).map(|(id, _)| *id).min();
+    known.or(first.and_then(Division::of))
 }
 
 fn replacing() -> KvError {
@@ -111,7 +136,8 @@ impl Source {
         parts: &mpsc::Sender<io::Result<Bytes>>,
     ) -> Result<bool, KvError> {
         let (node, id) = (&self.node, random_number().map_err(failed)?);
-        let division = node.inbox.division().ok_or_else(|| failed("this node has found no replica of the sessions"))?;
+        let division = own_division(node, &self.host.readable_replicas(SESSIONS).ok_or_else(replacing)?);
+        let division = division.ok_or_else(|| failed("this node has found no replica of the sessions"))?;
         let listings = self.runtime.block_on(self.listings()).ok_or_else(replacing)?;
         let (mut chosen, missing_ranges) = choose(division.ranges(), &listings).map_err(|unlisted| {
             let name = self.membership.as_ref().map_or_else(|| unlisted.to_string(), |it| it.status.name_of(unlisted));
@@ -155,6 +181,24 @@ mod tests {
     fn listing(node: u64, replicas: &[(u64, u64, u64)]) -> Listing {
         let replica = |&(range, epoch, applied)| SessionReplica { range, epoch, works: true, applied };
         Listing { node: NodeId(node), replicas: Some(replicas.iter().map(replica).collect()), runs: true }
+    }
+
+    #[test]
+    fn the_replicas_of_a_starting_node_tell_which_ranges_have_the_sessions() {
+        let (whole, spread) = (Some(Division::Whole), Some(Division::Spread));
+        let single = |handover| (0, Part::Single { creation: 7, handover });
+        let new = |fill| (9, Part::New { creation: 7, fill });
+        for (known, parts, expected) in [
+            (None, vec![(0, Part::None)], whole),
+            (None, vec![(9, Part::None)], spread),
+            (None, vec![new(Fill::Sealed), single(Handover::Pending)], whole),
+            (None, vec![new(Fill::Sealed)], None),
+            (whole, vec![single(Handover::Emptied)], spread),
+            (whole, vec![single(Handover::Given), new(Fill::Serving)], spread),
+            (spread, vec![single(Handover::Given)], spread),
+        ] {
+            assert_eq!(correct_division(known, &parts), expected, "{known:?} {parts:?}");
+        }
     }
 
     #[test]
