@@ -644,21 +644,17 @@ async fn the_readable_replicas_never_omit_one_that_is_being_replaced() {
     let (cluster, left, _) = lose_majority(3).await;
     alone(&cluster, left).await;
     let is_listed = |replicas: Vec<ReplicaView>| replicas.iter().any(|replica| replica.applied > 0);
+    let (host, range) = (cluster.node(left), cluster.range(left));
     let watch = async {
-        loop {
-            // A recovery takes many steps while the paused clock stands still.
-            for _ in 0..50 {
-                assert!(cluster.node(left).readable_replicas("inbox").is_none_or(is_listed));
-                tokio::task::yield_now().await;
-            }
-            tokio::time::sleep(Duration::from_millis(1)).await;
-        }
+        // The switch to the copy waits for the disk, and so for the paused clock, which waits for this task.
+        let mut changes = host.changes();
+        changes.wait_for(|_| range.id().is_none()).await.unwrap();
+        assert!(host.readable_replicas("inbox").is_none(), "neither the replica nor its copy runs");
+        changes.wait_for(|_| range.id().is_some()).await.unwrap();
+        assert!(host.readable_replicas("inbox").is_none_or(is_listed), "the copy has just started");
     };
-    tokio::select! {
-        _ = recover(&cluster, left) => {}
-        () = watch => {}
-    }
-    soon(cluster.range(left).ready()).await;
-    assert!(cluster.node(left).readable_replicas("inbox").is_some_and(is_listed));
+    tokio::join!(recover(&cluster, left), soon(watch));
+    soon(range.ready()).await;
+    assert!(host.readable_replicas("inbox").is_some_and(is_listed));
     cluster.shutdown().await;
 }
