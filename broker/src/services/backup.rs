@@ -232,6 +232,18 @@ async fn commit_everywhere(node: &Node, membership: Option<&Arc<Membership>>) ->
     Ok((sessions, silent))
 }
 
+/// Repeats an attempt until it takes `begin`, or until `limit` has passed. Returns the last outcome. Blocks.
+fn until_begun<B, T>(begin: &mut Option<B>, limit: Duration, mut attempt: impl FnMut(&mut Option<B>) -> T) -> T {
+    let until = Instant::now() + limit;
+    loop {
+        let outcome = attempt(begin);
+        if begin.is_none() || Instant::now() >= until {
+            return outcome;
+        }
+        std::thread::sleep(TRY_AGAIN);
+    }
+}
+
 /// Data of the cluster, as this node has it.
 struct Source {
     node: Arc<Node>,
@@ -250,15 +262,9 @@ struct Source {
 impl Source {
     /// Writes a backup to `parts`, and reports to `begin` when its moment has come. Blocks.
     fn run(&self, begin: oneshot::Sender<()>, parts: &mpsc::Sender<io::Result<Bytes>>) {
-        let mut begin = Some(begin);
-        let until = Instant::now() + BEGINS_WITHIN;
         let try_run = if self.without_quorum { Self::try_without_quorum } else { Self::try_run };
-        let mut written = try_run(self, &mut begin, parts);
-        while begin.is_some() && Instant::now() < until {
-            std::thread::sleep(TRY_AGAIN);
-            written = try_run(self, &mut begin, parts);
-        }
-        let why = match written {
+        let mut begin = Some(begin);
+        let why = match until_begun(&mut begin, BEGINS_WITHIN, |begin| try_run(self, begin, parts)) {
             Ok(true) => return,
             Ok(false) if self.without_quorum => "a node could not read its replicas of the sessions".to_owned(),
             Ok(false) => "too many retained messages change at the same time, or a range of the sessions has no \
@@ -391,5 +397,25 @@ impl Write for Blocks<'_> {
 
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_failed_attempt_is_repeated_only_until_the_backup_begins_or_its_time_is_up() {
+        for (limit, expected) in [(Duration::from_secs(300), 2), (Duration::ZERO, 1)] {
+            let mut attempts = 0;
+            let outcome: Result<(), u32> = until_begun(&mut Some(()), limit, |begin| {
+                attempts += 1;
+                if attempts == 2 {
+                    *begin = None;
+                }
+                Err(attempts)
+            });
+            assert_eq!(outcome, Err(expected));
+        }
     }
 }

@@ -19,6 +19,7 @@ use futures_util::future::join_all;
 use hermod_data_path::delivery::node::Node;
 use hermod_data_path::sessions::SESSIONS;
 use inbox_store::{Division, RangeChoice};
+use management::AskError;
 use management::ask;
 use management::model::SessionReplica;
 use std::collections::BTreeMap;
@@ -85,6 +86,17 @@ struct Listing {
     runs: bool,
 }
 
+impl Listing {
+    /// Returns `None` if the node is replacing a replica, so that the backup has to ask again.
+    fn of(node: NodeId, response: Result<Option<Vec<SessionReplica>>, AskError>, runs: bool) -> Option<Self> {
+        let replicas = match response {
+            Ok(replicas) => Some(replicas?),
+            Err(_) => None,
+        };
+        Some(Self { node, replicas, runs })
+    }
+}
+
 /// Ranges to read on each node, and those without a replica.
 type Choice = (BTreeMap<NodeId, Vec<u64>>, Vec<u64>);
 
@@ -116,16 +128,12 @@ impl Source {
         if let Some(membership) = &self.membership {
             let members = membership.cluster.members().borrow().clone();
             let asked = members.live_peers().map(async |member| {
-                let replicas = match peers::ask(&*membership.rpc, member.run.node, ask::SessionReplicas).await {
-                    Ok(replicas) => Some(replicas?),
-                    Err(_) => None,
-                };
-                Some(Listing { node: member.run.node, replicas, runs: member.rpc == Some(true) })
+                let response = peers::ask(&*membership.rpc, member.run.node, ask::SessionReplicas).await;
+                Listing::of(member.run.node, response, member.rpc == Some(true))
             });
             listings = join_all(asked).await.into_iter().collect::<Option<Vec<_>>>()?;
         }
-        let replicas = Some(own_replicas(&self.node, &self.host)?);
-        listings.push(Listing { node: self.node.run.node, replicas, runs: true });
+        listings.push(Listing::of(self.node.run.node, Ok(own_replicas(&self.node, &self.host)), true)?);
         Some(listings)
     }
 
@@ -206,6 +214,13 @@ mod tests {
         let listings = [listing(1, &[(8, 1, 90), (9, 1, 90), (0, 1, 7)]), listing(2, &[(8, 1, 80), (9, 2, 5)])];
         let chosen = BTreeMap::from([(NodeId(1), vec![8]), (NodeId(2), vec![9])]);
         assert_eq!(choose(8..=10, &listings), Ok((chosen, vec![10])));
+    }
+
+    #[test]
+    fn a_node_that_replaces_a_replica_is_not_taken_for_an_unreachable_one() {
+        let replicas = |response| Listing::of(NodeId(1), response, true).map(|listing| listing.replicas);
+        assert_eq!(replicas(Ok(None)), None);
+        assert_eq!(replicas(Err(AskError::Away("timed out".to_owned()))), Some(None));
     }
 
     #[test]
