@@ -310,7 +310,9 @@ fn a_node_that_missed_two_promotions_does_not_import_its_archived_sessions() -> 
     launch_slow(&mut cluster, 0, "east")?;
     until_says(&cluster, 0, "region", true, "region west: active")?;
     [2, 0].into_iter().try_for_each(|node| until_says(&cluster, node, "region", true, " s behind"))?;
-    cluster.kill(2)?;
+    // A restart makes gossip forget west's record. Otherwise the returning node may hear of the first promotion.
+    [2, 0].into_iter().try_for_each(|node| cluster.kill(node))?;
+    launch_slow(&mut cluster, 0, "east")?;
     until_says(&cluster, 0, "evict n1", true, "")?;
     until_says(&cluster, 0, "region promote east --yes", true, "")?;
 
@@ -324,12 +326,11 @@ fn expect_refused_import(cluster: &Cluster<'_>, node: usize) -> io::Result<()> {
     let listed = cluster.run(node, &["archive", "list"])?.1;
     let archive = listed.lines().find_map(|line| Some(line.split_once("  inbox range 8@")?.0));
     let archive = archive.ok_or_else(|| io::Error::other(listed.clone()))?;
-    // A range without a leader gives another reason. Whether the overlap is known depends on whether gossip still
-    // tells the node of the first promotion.
+    // A range without a leader gives another reason.
     wait_until("the import is refused", LIMIT, || {
         let (code, text) = cluster.run(node, &["archive", "import", archive])?;
         assert_ne!(code, Some(0), "{text}");
-        Ok(text.contains("an import would duplicate"))
+        Ok(text.contains("it is unknown which of the archive's writes"))
     })
 }
 
