@@ -316,6 +316,8 @@ fn a_node_that_missed_two_promotions_does_not_import_its_archived_sessions() -> 
     until_says(&cluster, 0, "evict n1", true, "")?;
     until_says(&cluster, 0, "region promote east --yes", true, "")?;
 
+    // The node has to refuse even without a replica to compare its archive with.
+    until_says(&cluster, 0, "balancer disable ReplicaCntBalancer --store inbox", true, "")?;
     launch_slow(&mut cluster, 1, "east")?;
     expect_refused_import(&cluster, 1)
 }

@@ -257,8 +257,10 @@ impl Nodes {
         // After the move to eight ranges, only the host lists the single one.
         let mut present = inbox.lineages();
         present.extend(self.host.replicas(SESSIONS).iter().map(|replica| replica.range));
-        // A promotion that has continued the single range leaves no range with the lineage of a new one.
-        let is_related = archive.fork != Fork::Disjoint && present.iter().any(|it| it.shares_cluster_with(from));
+        // A promotion that has continued the single range leaves no range with the lineage of a new one. A node without
+        // a replica has only the fork to go by.
+        let is_related = archive.fork != Fork::Disjoint
+            && (present.is_empty() || present.iter().any(|it| it.shares_cluster_with(from)));
         let is_own = present.iter().any(|range| range.lineage == from.lineage)
             || is_related && !self.began_empty(0, archive).await;
         let has_moved = from.id == 0 && inbox.is_spread();
@@ -269,9 +271,8 @@ impl Nodes {
         for id in Division::Spread.ranges() {
             // An archive from after the range's first recovery has the sessions that came after the loss.
             let is_source = has_moved || inbox.is_spread() && from.id == id && from.recovered_at().is_none();
-            let is_recovered = present.iter().any(|range| range.id == id && range.recovered_at().is_some());
             if is_source && inbox.has_lost_copies(id).await.map_err(AskError::conflict)?
-                || has_moved && is_recovered && self.began_empty(id, archive).await
+                || has_moved && self.began_empty(id, archive).await
             {
                 ranges.push(id);
             }

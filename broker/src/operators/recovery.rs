@@ -305,7 +305,8 @@ impl Nodes {
         let nodes = self.landscape(&archive.store).nodes;
         let running = || nodes.iter().filter(|(_, node)| node.liveness == Liveness::Alive);
         let groups = running().flat_map(|(_, node)| &node.replicas).map(|it| it.range).filter(|range| range.id == id);
-        let Some(current) = groups.max_by_key(|range| range.epoch).map(|range| range.to_string()) else { return false };
+        let current = groups.max_by_key(|range| range.epoch).filter(|range| range.recovered_at().is_some());
+        let Some(current) = current.map(|range| range.to_string()) else { return false };
         let reports = async |(node, _): (&NodeId, _)| match *node == self.node.run.node {
             true => self.recoveries().await,
             false => self.ask_other(*node, ask::Recoveries).await,
