@@ -306,17 +306,13 @@ impl Nodes {
         let running = || nodes.iter().filter(|(_, node)| node.liveness == Liveness::Alive);
         let groups = running().flat_map(|(_, node)| &node.replicas).map(|it| it.range).filter(|range| range.id == id);
         let current = groups.max_by_key(|range| range.epoch).filter(|range| range.recovered_at().is_some());
-        let Some(current) = current.map(|range| range.to_string()) else { return false };
+        let Some(current) = current else { return false };
         let reports = async |(node, _): (&NodeId, _)| match *node == self.node.run.node {
             true => self.recoveries().await,
             false => self.ask_other(*node, ask::Recoveries).await,
         };
         let mut reports = join_all(running().map(reports)).await.into_iter().flatten().flat_map(|it| it.recoveries);
-        // The name of a range ends with that of its Raft group.
-        let is_this_range = |name: &str| name.split('.').next() == current.split('.').next();
-        let is_later = |at| Some(WallMs(at)) > archive.range.recovered_at();
-        let is_meant = |it: &Recovered| it.range == current || is_this_range(&it.range) && is_later(it.at_millis);
-        reports.any(|it| it.store == archive.store && it.last_index == 0 && is_meant(&it))
+        reports.any(|it| it.store == archive.store && is_recreation(&it, current, archive.range))
     }
 
     /// Returns the name of a node for messages to operators, with its address.
@@ -433,6 +429,17 @@ impl Nodes {
     }
 }
 
+/// Returns whether a recovery has recreated the range of the Raft group `current` since the group `archived` began.
+fn is_recreation(report: &Recovered, current: RangeId, archived: RangeId) -> bool {
+    let name = current.to_string();
+    // The name of a range ends with that of its Raft group.
+    let is_this_range = report.range.split('.').next() == name.split('.').next();
+    let is_later = Some(WallMs(report.at_millis)) > archived.recovered_at();
+    // A damaged replica or an undone recovery leaves an archive with the data of the current group.
+    let has_current_data = archived == current || archived.succeeds(&current);
+    report.last_index == 0 && (report.range == name && !has_current_data || is_this_range && is_later)
+}
+
 /// Returns whether a survey is about the range with this name, in any of its Raft groups.
 fn is_same_range(survey: &RangeSurvey, store: &str, name: &str) -> bool {
     survey.store == store && survey.range.split('@').next() == name.split('@').next()
@@ -479,6 +486,17 @@ fn elects(survey: &Survey) -> bool {
 mod tests {
     use super::*;
     use base_kv_api::balance::Role;
+
+    #[test]
+    fn a_range_has_begun_empty_only_for_the_archives_from_before_its_recreation() {
+        let first = RangeId { id: 8, lineage: 1, epoch: 1 };
+        let recreated = first.recovered(WallMs(1_000), 0, 1);
+        let recovered = recreated.recovered(WallMs(2_000), 0, 2);
+        let report = Recovered { range: recreated.to_string(), at_millis: 1_000, ..Recovered::default() };
+        assert!(is_recreation(&report, recreated, first) && is_recreation(&report, recovered, first));
+        assert!(!is_recreation(&report, recreated, recreated), "a damaged replica");
+        assert!(!is_recreation(&report, recreated, recovered), "an undone recovery");
+    }
 
     #[test]
     fn voters_elect_a_leader_as_soon_as_a_majority_of_them_answers_and_is_free_to_vote() {
