@@ -332,7 +332,7 @@ fn expect_refused_import(cluster: &Cluster<'_>, node: usize) -> io::Result<()> {
     wait_until("the import is refused", LIMIT, || {
         let (code, text) = cluster.run(node, &["archive", "import", archive])?;
         assert_ne!(code, Some(0), "{text}");
-        Ok(text.contains("it is unknown which of the archive's writes"))
+        Ok(text.contains("it is unknown which of the archive's writes") && text.contains("start the node on which"))
     })
 }
 

@@ -108,7 +108,7 @@ impl Host {
         let coproc = client.coproc().ok_or(ExecuteError::NoReplica(record.range))?;
         let live = client.replica().ok_or(unfit("can't be imported: this node has no replica of the range yet"))?;
         if live.range.lineage == record.range.lineage && !is_recreated {
-            let why = "has its first log entries in common with the range that this node uses now, so an import would duplicate most data: use `hermod archive export`";
+            let why = "has its first log entries in common with the range that this node uses now, so an import would duplicate most data: use `hermod archive export`. If `hermod recover` has recreated the range empty, start the node on which it ran, and try again";
             return Err(unfit(why));
         }
         if !coproc.lock().keeps_data() {

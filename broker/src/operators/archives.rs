@@ -279,13 +279,15 @@ impl Nodes {
         }
         if ranges.is_empty() {
             let why = if archive.fork == Fork::Unknown {
-                "it is unknown which of the archive's writes the present data has, and an import would duplicate \
-                 those: use `hermod archive export`"
+                "it is unknown which of the archive's writes the present data has, and an import would duplicate those"
             } else {
                 "the archive has its first log entries in common with the present data, so an import would \
-                 duplicate most of them: use `hermod archive export`"
+                 duplicate most of them"
             };
-            return Err(AskError::conflict(why));
+            return Err(AskError::conflict(format!(
+                "{why}: use `hermod archive export`. If `hermod recover` has recreated the range empty, start the node \
+                 on which it ran, and try again"
+            )));
         }
         Ok(Some(ranges))
     }
