@@ -187,6 +187,31 @@ fn a_user_from_an_archive_keeps_its_will() -> io::Result<()> {
 }
 
 #[test]
+fn an_import_skips_a_user_whose_login_another_tenant_has() -> io::Result<()> {
+    let (net, scratch) = (Net::loopback(2), TempDir::new()?);
+    let setup = ClusterSetup { voters: 1, arguments: vec![IN_USE.into()], ..ClusterSetup::of(2)? };
+    let mut cluster = Cluster::prepare(&net, setup, scratch.path())?;
+    for (node, name) in ["acme/ann", "bob"].into_iter().enumerate() {
+        cluster.launch_with_seeds(node, &[node])?;
+        wait_until("the node serves", LIMIT, || serves(&cluster, node))?;
+        let password = add(&cluster, node, &[name])?;
+        let connect = Connect { client_id: "device", session_expiry: 3600, ..named(name, &password) };
+        Client::connect(cluster.mqtt(node), &connect)?;
+    }
+    add(&cluster, 1, &["--tenant", "acme", "ann"])?;
+    cluster.kill(1)?;
+    cluster.launch(1)?;
+    let until_done = |command: &[&str]| wait_until(command[1], LIMIT, || Ok(cluster.run(1, command)?.0 == Some(0)));
+    until_done(&["archive", "create", "--yes"])?;
+    wait_until("the node has joined", LIMIT, || Ok(cluster.run(1, &["user", "list"])?.1 == "acme/ann\n"))?;
+    let import = ["archive", "import", "--metadata"];
+    until_done(&import)?;
+    let told = cluster.run(1, &import)?.1;
+    assert!(told.contains("skipped user \"ann\" of tenant \"acme\" with its login"), "{told}");
+    Ok(())
+}
+
+#[test]
 fn an_import_drops_the_will_of_a_merged_user_that_is_back_under_another_name() -> io::Result<()> {
     let (net, scratch) = (Net::loopback(2), TempDir::new()?);
     let arguments = vec![IN_USE.to_owned(), "-Dauth.renamedUsers=a=c,b=c".to_owned()];

@@ -4,7 +4,7 @@ use super::Nodes;
 use super::archives::{hex, position};
 use crate::metadata::STORE;
 use crate::metadata::undone::name_of;
-use crate::services::editor::{Editor, refuse_if_deleted};
+use crate::services::editor::{Editor, check_login, refuse_if_deleted};
 use crate::services::errors::refused;
 use base_kv_api::KvError;
 use base_kv_api::recovery::Archive;
@@ -12,6 +12,7 @@ use base_types::{ClientKey, TenantId};
 use management::AskError;
 use management::model::{ArchiveImport, ImportedMetadata};
 use metadata_store::{Draft, Key, Row, Scope, Table, Tables};
+use mqtt_auth::Access;
 use mqtt_bridge::Definition;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -56,7 +57,7 @@ fn tenant_of(key: &Key, row: &Row) -> TenantId {
 }
 
 /// Adds the rows that are absent, except to deleted tenants. Returns their names, and those of conflicting rows.
-fn add_absent(draft: &mut Draft<'_>, rows: &[(Key, Row)]) -> (Vec<String>, Vec<String>) {
+fn add_absent(draft: &mut Draft<'_>, rows: &[(Key, Row)], access: &Access) -> (Vec<String>, Vec<String>) {
     let (now, mut added, mut conflicts) = (draft.now(), Vec::new(), Vec::new());
     for (key, row) in rows.iter().filter(|(_, row)| !row.has_expired(now)) {
         let name = format!("{} {}", key.table.rows_name().trim_end_matches('s'), name_of(key));
@@ -66,6 +67,8 @@ fn add_absent(draft: &mut Draft<'_>, rows: &[(Key, Row)]) -> (Vec<String>, Vec<S
             }
         } else if competes(draft, key, row) {
             conflicts.push(format!("{name} with its client id at the remote broker"));
+        } else if key.table == Table::Users && check_login(draft, &key.tenant, &key.name, access).is_err() {
+            conflicts.push(format!("{name} with its login"));
         } else if refuse_if_deleted(draft, &tenant_of(key, row)).is_ok() {
             draft.put(key.clone(), row.value.clone(), row.until);
             added.push(name);
@@ -98,7 +101,8 @@ impl Nodes {
         let rows = Editor::batches(&rows, size).next().unwrap_or_default();
         let tenants = self.tenant_filter(&archive, part.reused_tenant).await?;
         let admitted: Vec<_> = rows.iter().filter(|(key, row)| tenants.admits(&tenant_of(key, row))).cloned().collect();
-        let (added, conflicts) = editor.edit("import an archive", |draft| Ok(add_absent(draft, &admitted))).await?;
+        let (added, conflicts) =
+            editor.edit("import an archive", |draft| Ok(add_absent(draft, &admitted, &self.node.access))).await?;
         let next = rows.last().map(|(key, _)| hex(&serde_json::to_vec(key).unwrap_or_default()));
         Ok(ImportedMetadata { archive: part.replica, added, conflicts, skipped_tenants: tenants.skipped(), next })
     }
