@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 /// Time after which the operator interrupts a command at a cut-off node.
 const PATIENCE: Duration = Duration::from_secs(3);
-/// The same for a recovery, a promotion or a change of access, which can succeed there.
+/// The same for a promotion or a change of access, which can succeed there.
 const LONG_PATIENCE: Duration = Duration::from_secs(10);
 
 /// Whether a command has succeeded, and its output.
@@ -81,10 +81,10 @@ impl Site<'_> {
             }
             // The cluster can't be healthy before its restore or promotion.
             _ if self.cuts_off() && self.load.checker().is_rolling_back() => {
-                vec![self.run_cut_off(arguments, |_, _| Ok(()))?]
+                vec![self.run_cut_off(arguments)?]
             }
             _ if self.cuts_off() => self.without_fault(|site| {
-                let outcome = site.run_cut_off(arguments, |_, _| Ok(()))?;
+                let outcome = site.run_cut_off(arguments)?;
                 site.until_healthy()?;
                 site.load.direct_to(&site.members);
                 Ok(vec![outcome])
@@ -120,16 +120,24 @@ impl Site<'_> {
         self.step.get("how").starts_with("cut-off")
     }
 
-    /// Runs a command at a node that is cut off. If it succeeds, or recovers at least the ranges of which the node has
-    /// a replica, calls `meanwhile` with the node before the cut ends.
-    pub(super) fn run_cut_off(
+    /// Runs a command at a node that is cut off.
+    fn run_cut_off(&mut self, arguments: &[&str]) -> io::Result<Outcome> {
+        let may_fork = matches!(arguments, ["region", "promote", ..]);
+        let may_succeed = may_fork || matches!(arguments, ["user" | "token" | "ban" | "tenant", ..]);
+        self.while_cut_off(may_fork, |site, node| {
+            let command = site.cluster.command_as("cut-off", node, arguments)?;
+            site.interrupt(command, if may_succeed { LONG_PATIENCE } else { PATIENCE })
+        })
+    }
+
+    /// Cuts a node off, and calls `work` with it before the cut ends.
+    pub(super) fn while_cut_off<T>(
         &mut self,
-        arguments: &[&str],
-        meanwhile: impl FnOnce(&mut Self, usize) -> io::Result<()>,
-    ) -> io::Result<Outcome> {
+        may_fork: bool,
+        work: impl FnOnce(&mut Self, usize) -> io::Result<T>,
+    ) -> io::Result<T> {
         self.outlast_fault()?;
         let node = self.draw_working()?;
-        let may_fork = matches!(arguments, ["recover", ..] | ["region", "promote", ..]);
         if may_fork {
             // P5 lets the node continue with a history of its own, so the operator moves the clients away first.
             self.load.direct_to(&self.members.iter().copied().filter(|other| *other != node).collect::<Vec<_>>());
@@ -137,12 +145,7 @@ impl Site<'_> {
         }
         self.strike(FaultKind::Isolation, node, TIMEOUT)?;
         self.pass(self.tolerable(Duration::from_secs(8)))?;
-        let command = self.cluster.command_as("cut-off", node, arguments)?;
-        let may_succeed = may_fork || matches!(arguments, ["user" | "token" | "ban" | "tenant", ..]);
-        let outcome = self.interrupt(command, if may_succeed { LONG_PATIENCE } else { PATIENCE })?;
-        if outcome.0 || outcome.1.contains("because no replica with this data is left") {
-            meanwhile(self, node)?;
-        }
+        let outcome = work(self, node)?;
         let is_lost = self.step.is("how", "cut-off-and-lost");
         if is_lost {
             self.note(format!("  host {} loses its disk", node + 1));

@@ -128,6 +128,52 @@ pub(super) fn recover(site: &mut Site<'_>) -> io::Result<()> {
     Ok(())
 }
 
+/// Extent of a recovery at a cut-off node.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Recovered {
+    /// All ranges of which the node has a replica.
+    OwnRanges,
+    /// The cut has interrupted the move to eight ranges, and a replica there never got its sessions.
+    WithoutMovedSessions,
+}
+
+/// Runs `hermod recover --yes` at a cut-off node, and repeats it while the node is unsure that the others are lost.
+/// Fails if the command is refused for any other reason.
+pub(super) fn recover_cut_off(site: &mut Site<'_>, node: usize) -> io::Result<Recovered> {
+    const UNSURE: [&str; 6] = [
+        "did not answer in time",
+        "ended before its reply",
+        "reports that a majority of the voters works",
+        "it runs and answers over UDP",
+        "has not reported yet whether it has a replica",
+        "have changed since `hermod recover` showed them",
+    ];
+    loop {
+        let command = site.cluster.command_as("cut-off", node, &["recover", "--yes"])?;
+        let (is_success, output) = site.outcome(command)?;
+        site.note(format!("  `hermod recover --yes` says: {}", output.lines().last().unwrap_or_default()));
+        if site.victim().is_none() {
+            return Err(io::Error::other(format!("the node is not recovered during the cut: {output}")));
+        }
+        let refusals: Vec<_> = output.lines().filter(|line| line.contains("was not recovered")).collect();
+        let lacks_replicas = output.contains("because no replica with this data is left");
+        if is_success {
+            return Ok(Recovered::OwnRanges);
+        } else if UNSURE.iter().any(|text| output.contains(text)) {
+            site.pass(Duration::from_secs(1))?;
+        } else if refusals.is_empty() && lacks_replicas {
+            return Ok(Recovered::OwnRanges);
+        } else if !refusals.is_empty() && refusals.iter().all(|line| line.contains("never got its sessions")) {
+            return Ok(Recovered::WithoutMovedSessions);
+        } else if !refusals.is_empty() && site.setup.is("balancers", "bifromq") {
+            // `RecoveryBalancer` may have been quicker.
+            site.pass(Duration::from_secs(1))?;
+        } else {
+            return Err(io::Error::other(format!("`hermod recover --yes` fails at a cut-off node: {output}")));
+        }
+    }
+}
+
 /// Recovers one store on a node that has missed a subscription's change from QoS 0 to 1, or the whole session. The
 /// surviving session store has the subscription, so later messages must arrive.
 pub(super) fn recover_one_store(site: &mut Site<'_>) -> io::Result<()> {

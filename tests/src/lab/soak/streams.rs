@@ -1,6 +1,7 @@
 //! Streams in a run. The main one stores the messages of all publishers, and a consumer group reads it all the time.
 
 use super::accounting::{Ledger, SETTLES};
+use super::disasters::{Recovered, recover_cut_off};
 use super::honesty::is_all_well;
 use super::site::{CLIENTS, RUN, Site, TIMEOUT};
 use super::tenants::{login, request};
@@ -109,7 +110,11 @@ pub(super) fn read_through_undone_recovery(site: &mut Site<'_>) -> io::Result<()
     until_replicated(site)?;
     let (_, status) = site.run(&["status"])?;
     let is_spread = status.contains("8 of 8 ranges serve") && !status.contains("spreading");
-    let (_, output) = site.run_cut_off(&["recover", "--yes"], |site, node| {
+    site.while_cut_off(true, |site, node| {
+        if recover_cut_off(site, node)? == Recovered::WithoutMovedSessions {
+            site.note("  the recovered node serves no reader, because it has missed the move of the sessions");
+            return Ok(());
+        }
         if let Some(range) = missing_replica(site, node, is_spread)? {
             site.note(format!("  the recovered node serves no reader, because it has no replica of range {range}"));
             return Ok(());
@@ -118,7 +123,6 @@ pub(super) fn read_through_undone_recovery(site: &mut Site<'_>) -> io::Result<()
         reader = Some(site.retry(move |_, _| read_ahead(mqtt, &tenant))?);
         site.victim().map(drop).ok_or_else(|| io::Error::other("the recovered node serves no reader during the cut"))
     })?;
-    site.note(format!("  `hermod recover --yes` says: {}", output.lines().last().unwrap_or_default()));
     site.until_healthy()?;
     site.load.direct_to(&site.members);
     if let Some(mut reader) = reader {
