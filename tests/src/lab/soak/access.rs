@@ -172,6 +172,15 @@ pub(super) fn check(site: &mut Site<'_>) -> io::Result<()> {
     })
 }
 
+/// Records whether the user of [`add_user`] exists in a tenant, and probes all entries as soon as the fault is over.
+pub(super) fn check_user(site: &mut Site<'_>, tenant: &str, exists: bool) -> io::Result<()> {
+    let entry = Entry::new(Subject::User, &format!("{tenant}/device"), PASSWORD, Some(exists), site.load.now());
+    site.access.0.retain(|other| other.name != entry.name);
+    site.access.0.push(entry);
+    site.outlast_fault()?;
+    check(site)
+}
+
 fn subject(site: &Site<'_>) -> Subject {
     match site.step.get("what") {
         "user" => Subject::User,

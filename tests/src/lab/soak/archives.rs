@@ -1,9 +1,11 @@
-//! Checks that a node does not call an archive redundant if it has the only copy of an acknowledged message.
+//! Checks archives. A node must not call one redundant if it has the only copy of an acknowledged message, and an
+//! import must not admit the users of a deleted tenant (P14).
 
+use super::access::check_user;
 use super::accounting::SETTLES;
 use super::disasters::{end_rollback, recover_store};
 use super::site::{Site, TIMEOUT};
-use super::tenants::{add_user, login};
+use super::tenants::{add_user, login, request};
 use crate::lab::checker::Loss;
 use crate::lab::findings::Breach;
 use crate::wire::{Connect, Level};
@@ -73,4 +75,25 @@ fn retain(site: &mut Site<'_>, tenant: &str, topic: &'static str, count: usize) 
             _ => Ok(()),
         })
     })
+}
+
+/// Imports the users in the archives that a node has made since `began`. These have the user of a deleted tenant whose
+/// name is in use again. That user may return only when the operator asks for it.
+pub(super) fn import_reused_tenant(site: &mut Site<'_>, node: usize, tenant: &str, began: u64) -> io::Result<()> {
+    let api = site.cluster.api(node);
+    let listed = site.retry(move |_, _| request(api, "GET /recovery/archives", &Value::Null))?;
+    let is_new = |archive: &&Value| archive["atMillis"].as_u64().is_some_and(|at| site.load.time_of(at) > began);
+    let archives = listed["archives"].as_array().into_iter().flatten().filter(is_new);
+    let names: Vec<&str> =
+        archives.filter(|it| it["store"] == "dist").filter_map(|it| it["replica"].as_str()).collect();
+    if names.is_empty() {
+        return Err(io::Error::other(format!("an undone recovery has left no archive of the route store: {listed}")));
+    }
+    let mut import = vec!["archive", "import", "--metadata"];
+    import.extend(names);
+    site.insist_at(node, &import)?;
+    check_user(site, tenant, false)?;
+    import.extend(["--reused-tenant", tenant]);
+    site.insist_at(node, &import)?;
+    check_user(site, tenant, true)
 }

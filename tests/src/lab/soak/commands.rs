@@ -66,6 +66,18 @@ impl Site<'_> {
         Ok(())
     }
 
+    /// Repeats `hermod ARGUMENTS` at one node until it succeeds, and its change is committed.
+    pub(super) fn insist_at(&mut self, node: usize, arguments: &[&str]) -> io::Result<()> {
+        self.until(TIMEOUT, |site| {
+            let command = site.cluster.command_as(arguments[0], node, arguments)?;
+            let (is_success, output) = site.outcome(command)?;
+            let is_done = is_success && !is_pending(&output);
+            Ok((!is_done).then(|| format!("`hermod {}` fails at host {}: {output}", arguments.join(" "), node + 1)))
+        })?;
+        self.note(format!("  `hermod {}` is done at host {}", arguments.join(" "), node + 1));
+        Ok(())
+    }
+
     /// Runs the main command of a step as its option `how` says. Returns the output of each successful attempt.
     pub(super) fn attempt(&mut self, arguments: &[&str]) -> io::Result<Vec<String>> {
         let outcomes = match self.step.get("how") {

@@ -86,7 +86,7 @@ pub(super) fn restore_cluster(site: &mut Site<'_>) -> io::Result<()> {
 /// their data win, and nothing may be lost.
 pub(super) fn recover(site: &mut Site<'_>) -> io::Result<()> {
     if site.cuts_off() {
-        return site.without_fault(streams::read_through_undone_recovery);
+        return recover_by_mistake(site);
     }
     let is_planted = site.setup.is("plant", "dropped-retained");
     let lost = site.draw_members(site.members.len() / 2 + 1);
@@ -126,6 +126,23 @@ pub(super) fn recover(site: &mut Site<'_>) -> io::Result<()> {
     site.until_ready()?;
     site.holds_fault = false;
     Ok(())
+}
+
+/// Recovers a cut-off node, while the other nodes delete a tenant and reuse its name. The node archives its data when
+/// the cut ends, and the operator imports the users in that archive.
+fn recover_by_mistake(site: &mut Site<'_>) -> io::Result<()> {
+    let (tenant, began) = (format!("{}-reused", site.fresh_name()), site.load.now());
+    let node = site.without_fault(|site| {
+        tenants::add_user(site, &tenant)?;
+        streams::read_through_undone_recovery(site, |site| {
+            site.insist(&["tenant", "delete", &tenant, "--yes"])?;
+            site.insist(&["tenant", "set", &tenant, "Enabled=true"])
+        })
+    })?;
+    if site.step.is("how", "cut-off-and-lost") {
+        return Ok(());
+    }
+    archives::import_reused_tenant(site, node, &tenant, began)
 }
 
 /// Extent of a recovery at a cut-off node.

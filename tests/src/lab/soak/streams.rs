@@ -103,25 +103,31 @@ pub(super) fn seek(site: &mut Site<'_>) -> io::Result<()> {
 }
 
 /// Recovers a cut-off node by mistake, and lets a reader without a group read there. When the recovery is undone, other
-/// messages get the offsets that it has read. It must receive them, or be disconnected.
-pub(super) fn read_through_undone_recovery(site: &mut Site<'_>) -> io::Result<()> {
+/// messages get the offsets that it has read. It must receive them, or be disconnected. Calls `meanwhile` between the
+/// recovery and the reader's start, and returns the node.
+pub(super) fn read_through_undone_recovery(
+    site: &mut Site<'_>,
+    meanwhile: impl FnOnce(&mut Site<'_>) -> io::Result<()>,
+) -> io::Result<usize> {
     let (mut ledger, mut reader) = (Ledger::open(site)?, None);
     site.insist(&create(&ledger.tenant, "1MB"))?;
     until_replicated(site)?;
     let (_, status) = site.run(&["status"])?;
     let is_spread = status.contains("8 of 8 ranges serve") && !status.contains("spreading");
-    site.while_cut_off(true, |site, node| {
-        if recover_cut_off(site, node)? == Recovered::WithoutMovedSessions {
+    let node = site.while_cut_off(true, |site, node| {
+        let recovered = recover_cut_off(site, node)?;
+        meanwhile(site)?;
+        if recovered == Recovered::WithoutMovedSessions {
             site.note("  the recovered node serves no reader, because it has missed the move of the sessions");
-            return Ok(());
+            return Ok(node);
         }
         if let Some(range) = missing_replica(site, node, is_spread)? {
             site.note(format!("  the recovered node serves no reader, because it has no replica of range {range}"));
-            return Ok(());
+            return Ok(node);
         }
         let (mqtt, tenant) = (site.cluster.mqtt(node), ledger.tenant.clone());
         reader = Some(site.retry(move |_, _| read_ahead(mqtt, &tenant))?);
-        site.victim().map(drop).ok_or_else(|| io::Error::other("the recovered node serves no reader during the cut"))
+        site.victim().ok_or_else(|| io::Error::other("the recovered node serves no reader during the cut"))
     })?;
     site.until_healthy()?;
     site.load.direct_to(&site.members);
@@ -134,7 +140,7 @@ pub(super) fn read_through_undone_recovery(site: &mut Site<'_>) -> io::Result<()
             Ok((missing > 0).then(|| format!("after an undone recovery, a connected reader lacks {missing} messages")))
         })?;
     }
-    ledger.close(site)
+    ledger.close(site).map(|()| node)
 }
 
 /// Waits until all replicas have applied the changes so far, so that a recovery at any node keeps them.
@@ -174,6 +180,8 @@ fn read_ahead(mqtt: SocketAddr, tenant: &str) -> io::Result<Client> {
     reader.subscribe("$share/stream:side/#", 1)?;
     // The ledger publishes with this client id too, and so to the same partition.
     let mut sensor = login(mqtt, tenant, Connect::clean(Level::V5, "sensor"))?;
+    // With this route, the node's route store has a later write than all changes that it has missed so far.
+    sensor.subscribe("other", 1)?;
     for _ in 0..COUNT {
         if let code @ 0x80.. = sensor.publish("data", "abandoned", 1, false)? {
             return Err(io::Error::other(format!("a message is refused with {code:#x}")));
