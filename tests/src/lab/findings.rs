@@ -67,6 +67,7 @@ pub struct Findings {
 pub(super) enum Breach {
     Lost,
     Silent,
+    Qos2Duplicate,
     TwoOwners,
     Access,
     Dishonest,
@@ -77,6 +78,7 @@ impl Findings {
         let (name, count) = match breach {
             Breach::Lost => ("lost", &mut self.lost),
             Breach::Silent => ("silent drops", &mut self.silent),
+            Breach::Qos2Duplicate => ("QoS 2 duplicates", &mut self.qos2_duplicates),
             Breach::TwoOwners => ("two owners", &mut self.two_owners),
             Breach::Access => ("access", &mut self.access),
             Breach::Dishonest => ("dishonest", &mut self.dishonest),

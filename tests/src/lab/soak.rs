@@ -9,6 +9,7 @@ mod catalog;
 mod commands;
 mod disasters;
 mod faults;
+mod groups;
 mod honesty;
 mod maintenance;
 mod names;

@@ -150,7 +150,7 @@ pub(super) static KINDS: &[Kind] = &[
         accounting::fill_queue,
         &[("limit", &["kept", "raised"]), ("then", &["nothing", "upgrade-check"])],
     ),
-    action("leave-group", Queues, accounting::leave_group, &[]),
+    action("leave-group", Queues, accounting::leave_group, &[("qos", &["1", "2"])]),
     action(
         "bridge",
         Queues,

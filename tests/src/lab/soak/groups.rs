@@ -1,0 +1,208 @@
+//! Checks that each QoS 2 job of a shared subscription reaches exactly one persistent member (P1, P3).
+//!
+//! The broker drops a QoS 2 message that may have been sent to a member, and a failure can leave it unsure of that. So
+//! the jobs are queued without a fault, and the faults strike while they pass from one queue to another.
+
+use super::site::{Site, TIMEOUT};
+use super::tenants::{add_user, login, request};
+use crate::Client;
+use crate::lab::findings::Breach;
+use crate::wire::{self, AckKind, Connect, Incoming, Level};
+use serde_json::Value;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+use std::{io, thread};
+
+const FILTER: &str = "$share/workers/jobs/#";
+const TOPIC: &str = "jobs/x";
+/// Member that stays, and may receive all jobs.
+const WORKER: &str = "worker";
+/// Number of members that leave.
+const LEAVERS: usize = 8;
+/// Time without a job after which a member disconnects.
+const IDLE: Duration = Duration::from_millis(400);
+
+/// Shared subscription in a tenant of its own.
+#[derive(Clone)]
+struct Group {
+    tenant: String,
+    tally: Arc<Mutex<Tally>>,
+}
+
+#[derive(Default)]
+struct Tally {
+    /// Number of bursts so far. It is part of each job, so that no job is published twice.
+    bursts: u64,
+    acknowledged: Vec<String>,
+    /// Number of deliveries of each job.
+    deliveries: BTreeMap<String, u32>,
+    /// Packet ids of the jobs for which the worker awaits PUBREL. They are part of its session state.
+    unreleased: BTreeSet<u16>,
+}
+
+impl Tally {
+    fn deliver(&mut self, job: String) {
+        *self.deliveries.entry(job).or_default() += 1;
+    }
+}
+
+fn join(member: &mut Client) -> io::Result<()> {
+    match member.subscribe(FILTER, 2)? {
+        2 => Ok(()),
+        code => Err(io::Error::other(format!("the subscription to {FILTER} got the code {code:#x}"))),
+    }
+}
+
+impl Group {
+    /// Creates the group, with its worker as an offline member.
+    fn open(site: &mut Site<'_>) -> io::Result<Self> {
+        let tenant = site.fresh_name();
+        add_user(site, &tenant)?;
+        let group = Self { tenant, tally: Arc::default() };
+        group.retry(site, |group, mqtt, _| {
+            let mut worker = login(mqtt, &group.tenant, Connect::persistent(Level::V5, WORKER))?;
+            join(&mut worker)?;
+            worker.disconnect()
+        })?;
+        Ok(group)
+    }
+
+    fn tally(&self) -> MutexGuard<'_, Tally> {
+        self.tally.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Like [`Site::retry`], and passes the group to `work`.
+    fn retry<T: Send + 'static>(
+        &self,
+        site: &mut Site<'_>,
+        work: impl FnOnce(&Self, SocketAddr, SocketAddr) -> io::Result<T> + Clone + Send + 'static,
+    ) -> io::Result<T> {
+        let group = self.clone();
+        site.retry(move |mqtt, api| work(&group, mqtt, api))
+    }
+
+    /// Publishes jobs in one write, and calls `meanwhile` before it reads their acknowledgements.
+    fn burst(&self, mqtt: SocketAddr, count: u16, meanwhile: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
+        let mut publisher = login(mqtt, &self.tenant, Connect::clean(Level::V5, "publisher"))?;
+        self.tally().bursts += 1;
+        let number = self.tally().bursts;
+        let job = |packet_id: u16| format!("{number}.{packet_id}");
+        let (mut packets, mut open) = (Vec::new(), count);
+        for packet_id in 1..=count {
+            let job = job(packet_id);
+            let (topic, payload) = (TOPIC.as_bytes(), job.as_bytes());
+            let publish = wire::Publish { dup: false, qos: 2, retain: false, packet_id, topic, payload };
+            wire::publish(&mut packets, Level::V5, &publish);
+        }
+        publisher.send(&packets)?;
+        meanwhile()?;
+        publisher.wait("an acknowledgement", |incoming| {
+            match *incoming {
+                Incoming::Ack(AckKind::PubRec, packet_id, ..0x80) => self.tally().acknowledged.push(job(packet_id)),
+                Incoming::Ack(AckKind::PubRec | AckKind::PubComp, ..) => open -= 1,
+                _ => {}
+            }
+            (open == 0).then_some(())
+        })
+    }
+
+    /// Lets a new member join, and disconnect during a burst. Its session stays.
+    fn disconnect_in_burst(&self, mqtt: SocketAddr, id: &str) -> io::Result<()> {
+        let mut member = login(mqtt, &self.tenant, Connect { clean: true, ..Connect::persistent(Level::V5, id) })?;
+        // After its first message, a connection has the store's permission to send more.
+        member.subscribe(id, 1)?;
+        member.publish(id, "first", 1, false)?;
+        member.message()?;
+        member.be_silent();
+        join(&mut member)?;
+        self.burst(mqtt, 10, || {
+            member.send(&[0xe0, 0])?;
+            // No other member may get the jobs that the broker sends before it closes the connection.
+            while let Ok(job) = member.message() {
+                self.tally().deliver(job.payload);
+            }
+            Ok(())
+        })
+    }
+
+    /// Connects the worker until no more jobs arrive.
+    fn work(&self, mqtt: SocketAddr) -> io::Result<()> {
+        let mut worker = login(mqtt, &self.tenant, Connect::persistent(Level::V5, WORKER))?;
+        let mut busy = Instant::now();
+        while busy.elapsed() < IDLE {
+            thread::sleep(Duration::from_millis(20));
+            worker.send(&[0xc0, 0])?;
+            // The client acknowledges a packet only after this closure has recorded it.
+            worker.wait("a PINGRESP", |incoming| {
+                let mut tally = self.tally();
+                match *incoming {
+                    Incoming::PingResp => return Some(()),
+                    Incoming::Publish(job) if !tally.unreleased.contains(&job.packet_id) => {
+                        tally.unreleased.insert(job.packet_id);
+                        tally.deliver(String::from_utf8_lossy(job.payload).into_owned());
+                    }
+                    Incoming::Ack(AckKind::PubRel, packet_id, _) => _ = tally.unreleased.remove(&packet_id),
+                    _ => {}
+                }
+                busy = Instant::now();
+                None
+            })?;
+        }
+        worker.disconnect()
+    }
+
+    /// Describes the first of these members whose queue is not known to be empty.
+    fn backlog(&self, api: SocketAddr, members: &[&str]) -> io::Result<Option<String>> {
+        let page = request(api, &format!("GET /api/v1/clients?tenant={}", self.tenant), &Value::Null)?;
+        let is_idle = |id: &str| {
+            let mut clients = page["clients"].as_array().into_iter().flatten();
+            clients.any(|client| client["clientId"] == id && client["session"]["waitingMessages"] == 0)
+        };
+        Ok(members.iter().find(|id| !is_idle(id)).map(|id| format!("jobs stay in the queue of {id}: {page}")))
+    }
+
+    /// Reconnects the worker until all jobs have arrived and the queues of `members` are empty, and deletes the tenant.
+    /// Each time, `others` connects clients that stay as long as the worker.
+    fn collect(
+        self,
+        site: &mut Site<'_>,
+        members: &'static [&'static str],
+        others: fn(&Self, SocketAddr) -> io::Result<Vec<Client>>,
+    ) -> io::Result<()> {
+        site.require(Breach::Lost, TIMEOUT, |site| {
+            self.retry(site, move |group, mqtt, api| {
+                let _others = others(group, mqtt)?;
+                group.work(mqtt)?;
+                let (backlog, tally) = (group.backlog(api, members)?, group.tally());
+                let missing = tally.acknowledged.iter().filter(|job| !tally.deliveries.contains_key(*job)).count();
+                Ok(backlog.or_else(|| (missing > 0).then(|| format!("{missing} QoS 2 jobs have reached no member"))))
+            })
+        })?;
+        let acknowledged = self.tally().acknowledged.len();
+        let repeated = self.tally().deliveries.values().filter(|count| **count > 1).count();
+        site.note(format!("  {acknowledged} QoS 2 jobs were acknowledged"));
+        if repeated > 0 {
+            site.load.report(Breach::Qos2Duplicate, format!("{repeated} QoS 2 jobs have reached their group twice"));
+        }
+        site.insist(&["tenant", "delete", &self.tenant, "--yes"])
+    }
+}
+
+/// Lets members disconnect during bursts, and then ends their sessions. The worker must get the jobs that they were not
+/// sent.
+pub(super) fn end_sessions(site: &mut Site<'_>) -> io::Result<()> {
+    let group = site.without_fault(|site| {
+        let group = Group::open(site)?;
+        for number in 0..LEAVERS {
+            group.retry(site, move |group, mqtt, _| group.disconnect_in_burst(mqtt, &format!("leaver-{number}")))?;
+        }
+        // The broker stores what it has sent only after it has closed the connection.
+        site.until_healthy().map(|()| group)
+    })?;
+    group.collect(site, &[WORKER], |group, mqtt| {
+        let end = |number: usize| login(mqtt, &group.tenant, Connect::clean(Level::V5, &format!("leaver-{number}")));
+        (0..LEAVERS).map(end).collect()
+    })
+}
