@@ -2,6 +2,7 @@
 
 use super::faults::FaultKind;
 use super::site::Site;
+use super::steps::Step;
 use super::{access, accounting, bridge, disasters, maintenance, names, regions, revocations, streams, tenants};
 use Theme::{Access, Disasters, Maintenance, Queues, Regions, Streams};
 use std::io;
@@ -50,18 +51,27 @@ impl Kind {
         }
     }
 
+    pub(super) fn fault(&self) -> Option<FaultKind> {
+        if let Effect::Fault(kind) = self.effect { Some(kind) } else { None }
+    }
+}
+
+impl Step {
     /// Returns whether each node needs a file system of its own.
     pub(super) fn needs_disks(&self) -> bool {
-        self.name == "bridge-on-full-disks" || self.fault().is_some_and(FaultKind::needs_disk)
+        self.kind.name == "bridge-on-full-disks"
+            || self.get("jobs") == "in-power-cut"
+            || self.kind.fault().is_some_and(FaultKind::needs_disk)
     }
 
     /// Returns whether each node needs a listener with mutual TLS.
     pub(super) fn needs_tls(&self) -> bool {
-        self.name == "try-hostile-names"
+        self.kind.name == "try-hostile-names"
     }
 
-    pub(super) fn fault(&self) -> Option<FaultKind> {
-        if let Effect::Fault(kind) = self.effect { Some(kind) } else { None }
+    /// Returns whether the nodes must accept JWTs that name a tenant.
+    pub(super) fn needs_jwts(&self) -> bool {
+        self.kind.name == "deny-worker" && !self.is("jobs", "live")
     }
 }
 
@@ -133,7 +143,7 @@ pub(super) static KINDS: &[Kind] = &[
     action("deny-subscription", Access, revocations::deny_subscription, &[]),
     action("deny-will", Access, revocations::deny_will, &[]),
     action("remove-worker", Access, revocations::remove_worker, &[]),
-    action("deny-worker", Access, revocations::deny_worker, &[]),
+    action("deny-worker", Access, revocations::deny_worker, &[("jobs", &["live", "queued", "in-power-cut"])]),
     action("try-hostile-names", Access, names::probe, &[]),
     action("move-tenant", Access, tenants::export_delete_restore, &[("command", &["restore", "delete"]), HOW]),
     action("seek-stream", Streams, streams::seek, &[("to", &["first", "now"]), HOW]),

@@ -3,12 +3,15 @@
 //! The broker drops a QoS 2 message that may have been sent to a member, and a failure can leave it unsure of that. So
 //! the jobs are queued without a fault, and the faults strike while they pass from one queue to another.
 
+use super::faults::FaultKind;
+use super::names::sign;
 use super::site::{Site, TIMEOUT};
 use super::tenants::{add_user, login, request};
 use crate::Client;
 use crate::lab::findings::Breach;
 use crate::wire::{self, AckKind, Connect, Incoming, Level};
-use serde_json::Value;
+use inbox_store::Division;
+use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -19,6 +22,8 @@ const FILTER: &str = "$share/workers/jobs/#";
 const TOPIC: &str = "jobs/x";
 /// Member that stays, and may receive all jobs.
 const WORKER: &str = "worker";
+/// Members whose JWTs deny [`TOPIC`]. With eight ranges, each of them and the worker are in different ones.
+const DENIED: [&str; 2] = ["denied-1", "denied-2"];
 /// Number of members that leave.
 const LEAVERS: usize = 8;
 /// Time without a job after which a member disconnects.
@@ -33,6 +38,8 @@ struct Group {
 
 #[derive(Default)]
 struct Tally {
+    /// Number of times that a denied member has connected together with the worker.
+    turns: usize,
     /// Number of bursts so far. It is part of each job, so that no job is published twice.
     bursts: u64,
     acknowledged: Vec<String>,
@@ -127,6 +134,13 @@ impl Group {
         })
     }
 
+    /// Connects a member whose rules only its connection knows.
+    fn connect_denied(&self, mqtt: SocketAddr, id: &str) -> io::Result<Client> {
+        let deny = json!([{"permission": "deny", "action": "subscribe", "topic": TOPIC}]);
+        let jwt = sign(json!({"aud": "mqtt", "tenant": self.tenant, "sub": id, "acl": deny}));
+        Client::connect(mqtt, &Connect { jwt: Some(&jwt), ..Connect::persistent(Level::V5, id) })
+    }
+
     /// Connects the worker until no more jobs arrive.
     fn work(&self, mqtt: SocketAddr) -> io::Result<()> {
         let mut worker = login(mqtt, &self.tenant, Connect::persistent(Level::V5, WORKER))?;
@@ -205,4 +219,60 @@ pub(super) fn end_sessions(site: &mut Site<'_>) -> io::Result<()> {
         let end = |number: usize| login(mqtt, &group.tenant, Connect::clean(Level::V5, &format!("leaver-{number}")));
         (0..LEAVERS).map(end).collect()
     })
+}
+
+/// Queues jobs for offline members that may not receive them, and connects these one after the other. The jobs of the
+/// first one also pass through the queue of the second.
+pub(super) fn deny_queued_jobs(site: &mut Site<'_>) -> io::Result<()> {
+    const MEMBERS: &[&str] = &[DENIED[0], DENIED[1], WORKER];
+    let group = site.without_fault(|site| {
+        let group = Group::open(site)?;
+        for id in DENIED {
+            group.retry(site, move |group, mqtt, _| {
+                let mut member = group.connect_denied(mqtt, id)?;
+                join(&mut member)?;
+                member.disconnect()
+            })?;
+        }
+        group.retry(site, |group, mqtt, _| group.burst(mqtt, 1_200, || Ok(())))?;
+        // Jobs that are queued for a connected member may count as sent, so the second one stays offline meanwhile.
+        group.retry(site, |group, mqtt, api| {
+            let _member = group.connect_denied(mqtt, DENIED[0])?;
+            thread::sleep(IDLE);
+            group.backlog(api, &[DENIED[0]])?.map_or(Ok(()), |why| Err(io::Error::other(why)))
+        })?;
+        if site.step.is("jobs", "in-power-cut") {
+            cut_power_while_passing(site, &group)?;
+        }
+        Ok(group)
+    })?;
+    // Jobs of the second member can go to the first one, which has not been denied them yet. So they take turns.
+    group.collect(site, MEMBERS, |group, mqtt| {
+        let turn = {
+            let mut tally = group.tally();
+            tally.turns += 1;
+            tally.turns
+        };
+        Ok(vec![group.connect_denied(mqtt, DENIED[turn % DENIED.len()])?])
+    })
+}
+
+/// Connects the second denied member to the leader of the worker's range, and cuts the power of that node a moment
+/// later. The inserts for the worker can then be lost, while another leader commits the removals.
+fn cut_power_while_passing(site: &mut Site<'_>, group: &Group) -> io::Result<()> {
+    let (any, range) = (site.draw_working()?, format!("{}@", Division::Spread.range_of(WORKER)));
+    let leads = |node: &usize| {
+        site.cluster.ranges(*node).is_ok_and(|ranges| ranges.iter().any(|it| it.led && it.id.starts_with(&range)))
+    };
+    let node = site.working().into_iter().find(leads).unwrap_or(any);
+    let (mqtt, mut member) = (site.cluster.mqtt(node), Err(io::Error::other("no attempt")));
+    site.until(TIMEOUT, |_| {
+        member = group.connect_denied(mqtt, DENIED[1]);
+        Ok(member.as_ref().err().map(ToString::to_string))
+    })?;
+    let longest = if site.setup.is("link", "slow") { 100 } else { 20 };
+    thread::sleep(Duration::from_millis(site.random.below(longest)));
+    // Shutting a disk down takes longer than passing the jobs on, so the node is suspended first.
+    site.cluster.stop(node)?;
+    site.strike(FaultKind::PowerCut, node, Duration::from_secs(1))
 }

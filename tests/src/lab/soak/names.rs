@@ -64,7 +64,7 @@ fn jwt(tenant: &str, user: &str) -> String {
     sign(json!({"aud": "mqtt", "tenant": tenant, "sub": user}))
 }
 
-fn sign(claims: Value) -> String {
+pub(super) fn sign(claims: Value) -> String {
     let parts = [json!({"alg": "HS256"}), claims];
     let signed = parts.map(|part| Base64UrlUnpadded::encode_string(part.to_string().as_bytes())).join(".");
     let signature = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, JWT_SECRET.as_bytes()), signed.as_bytes());

@@ -22,14 +22,14 @@ pub(super) const EMPTY_BACKUP: &str = "empty.backup";
 pub(super) fn start<'n>(net: &'n Net, directory: &Path, plan: &SoakPlan) -> io::Result<(Cluster<'n>, Model)> {
     let line = &plan.list.cluster;
     let (nodes, program) = (line.number("nodes"), plan.older_release().unwrap_or(&plan.program).clone());
-    let disks = plan.list.steps.iter().any(|step| step.kind.needs_disks());
+    let disks = plan.list.steps.iter().any(Step::needs_disks);
     let setup = ClusterSetup { voters: 3, disks, moves_sessions: true, ..ClusterSetup::plain(program, nodes) };
     let mut cluster = Cluster::prepare(net, setup, directory)?;
     fs::write(directory.join("jwt.secret"), names::JWT_SECRET)?;
-    if plan.list.steps.iter().any(|step| step.kind.needs_tls()) {
+    if plan.list.steps.iter().any(Step::needs_tls) {
         names::add_listener(&mut cluster).map_err(io::Error::other)?;
     }
-    cluster.configure(yaml(line, directory));
+    cluster.configure(yaml(line, directory, plan.list.steps.iter().any(Step::needs_jwts)));
     if line.is("link", "slow") {
         net.delay(Duration::from_millis(10), Duration::from_millis(3));
     }
@@ -75,11 +75,15 @@ pub(super) fn arguments(common: &[String], name: &str, region: &str) -> Vec<Stri
     [common, &own].concat()
 }
 
-fn yaml(line: &Step, directory: &Path) -> String {
+fn yaml(line: &Step, directory: &Path, needs_jwts: bool) -> String {
     let mut providers = vec![json!("clusterUsers")];
-    // No client has a JWT, but with this provider any username may exist.
-    if line.is("jwt", "yes") {
-        providers.push(json!({"jwt": {"secret": directory.join("jwt.secret"), "audience": "mqtt"}}));
+    // Even if no client has a JWT, any username may exist with this provider.
+    if needs_jwts || line.is("jwt", "yes") {
+        let mut jwt = json!({"secret": directory.join("jwt.secret"), "audience": "mqtt"});
+        if needs_jwts {
+            jwt["tenant"] = "tenant".into();
+        }
+        providers.push(json!({"jwt": jwt}));
     }
     let mut yaml = format!("auth: {}\n", json!({"providers": providers}));
     // The planted bug is a `RecoveryBalancer` of which the checker does not know.
