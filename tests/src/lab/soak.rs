@@ -12,6 +12,7 @@ mod faults;
 mod groups;
 mod honesty;
 mod maintenance;
+mod merge;
 mod names;
 mod operator;
 mod regions;

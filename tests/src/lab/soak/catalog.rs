@@ -103,7 +103,12 @@ pub(super) static CLUSTER: Kind = Kind {
 
 pub(super) static KINDS: &[Kind] = &[
     action("wait", Maintenance, maintenance::wait, &[("seconds", &["5", "1", "15"])]),
-    action("add-nodes", Maintenance, maintenance::add_nodes, &[("count", &["1", "2"]), ("wait", &["0", "12"])]),
+    action(
+        "add-nodes",
+        Maintenance,
+        maintenance::add_nodes,
+        &[("count", &["1", "2"]), ("wait", &["0", "12"]), ("data", &["none", "own"])],
+    ),
     action(
         "remove-nodes",
         Maintenance,

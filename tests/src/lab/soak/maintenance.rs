@@ -16,7 +16,12 @@ pub(super) fn wait(site: &mut Site<'_>) -> io::Result<()> {
 }
 
 pub(super) fn add_nodes(site: &mut Site<'_>) -> io::Result<()> {
-    site.add(site.step.number("count").min(NODES.1.saturating_sub(site.members.len())))?;
+    let mut count = site.step.number("count").min(NODES.1.saturating_sub(site.members.len()));
+    if count > 0 && site.step.is("data", "own") {
+        super::merge::add_cluster(site)?;
+        count -= 1;
+    }
+    site.add(count)?;
     site.until_ready()?;
     // The cluster begins to move sessions by itself after ten seconds.
     site.pass(site.step.seconds("wait"))
