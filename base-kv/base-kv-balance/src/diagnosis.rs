@@ -172,13 +172,16 @@ pub fn diagnose(landscape: &Landscape, wanted: u32) -> Diagnosis {
 fn best_views(landscape: &Landscape) -> Vec<&ReplicaView> {
     let leaders = leaders(landscape);
     let mut best: BTreeMap<(u64, u64), (bool, bool, &ReplicaView)> = BTreeMap::new();
+    let mut current = BTreeMap::new();
     for (_, node, view) in replicas(landscape) {
+        let key = (view.range.id, view.range.lineage);
+        let current = *current.entry(key).or_insert_with(|| current_epoch(landscape, view.range));
         let leads = leaders.iter().any(|(_, leader)| leader.range == view.range && leader.replica == view.replica);
         let rank = |(leads, alive, view): &(bool, bool, &ReplicaView)| {
-            (view.range.epoch == current_epoch(landscape, view.range), *leads, view.config, *alive, view.term)
+            (view.range.epoch == current, *leads, view.config, *alive, view.term)
         };
         let entry = (leads, is_alive(node), view);
-        let known = best.entry((view.range.id, view.range.lineage)).or_insert(entry);
+        let known = best.entry(key).or_insert(entry);
         if rank(&entry) > rank(known) {
             *known = entry;
         }

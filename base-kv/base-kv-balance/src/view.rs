@@ -104,15 +104,13 @@ pub(crate) fn members_of_ranges(landscape: &Landscape) -> Vec<&ReplicaView> {
 /// group was a mistake, and the older group continues. An older group that works also continues if the newest one is
 /// abandoned.
 pub(crate) fn current_epoch(landscape: &Landscape, range: RangeId) -> u64 {
-    let epochs = |alive_only: bool| {
-        replicas(landscape)
-            .filter(move |(_, node, _)| !alive_only || is_alive(node))
-            .map(|(_, _, replica)| replica.range)
-            .filter(move |other| (other.id, other.lineage) == (range.id, range.lineage))
-            .map(|other| other.epoch)
-            .max()
-    };
-    let latest = RangeId { epoch: epochs(true).or_else(|| epochs(false)).unwrap_or(range.epoch), ..range };
+    let groups =
+        || replicas(landscape).filter(|(_, _, it)| (it.range.id, it.range.lineage) == (range.id, range.lineage));
+    if groups().all(|(_, _, replica)| replica.range == range) {
+        return range.epoch;
+    }
+    let newest = groups().map(|(_, node, replica)| (is_alive(node), replica.range.epoch)).max();
+    let latest = RangeId { epoch: newest.map_or(range.epoch, |(_, epoch)| epoch), ..range };
     let lasting = leaders(landscape).into_iter().map(|(_, leader)| leader);
     let lasting = lasting
         .filter(|leader| latest.succeeds(&leader.range))
