@@ -1,11 +1,10 @@
 //! Creates the landscape of a store: the state of all nodes and replicas, from which balancers decide. It comes from
 //! gossip, and from the list of nodes that this node knew before its restart.
 
-use super::facts::{self, About, EVICTED, decode_nodes};
+use super::facts::{EVICTED, LogFormats, decode_nodes};
 use super::known_nodes::{KnownNodes, LastSeen};
-use super::log_format;
 use super::names::{Described, Names};
-use super::reports::Reports;
+use super::reports::NodeReports;
 use base_cluster::{Facts, Joined, MemberState, Members};
 use base_kv_api::balance::{self, Landscape, Liveness, NodeView, ReplicaView};
 use base_types::{NodeId, NodeRun};
@@ -35,7 +34,7 @@ pub(crate) struct Picture<'a> {
     /// Nodes that this node has found by gossip, now or before its restart.
     pub(crate) known_nodes: &'a KnownNodes,
     pub(crate) names: &'a Names,
-    pub(crate) reports: &'a Reports,
+    pub(crate) reports: &'a NodeReports,
     /// Format of the Raft log that this node writes.
     pub(crate) writes: u32,
     /// This node is about to stop, or was taken out for maintenance.
@@ -53,8 +52,8 @@ pub(crate) fn evicted(members: &Members, facts: &Facts) -> Vec<NodeRun> {
 }
 
 impl Picture<'_> {
-    fn about(&self, node: NodeId) -> Option<About> {
-        self.facts.get(node, facts::ABOUT).and_then(|bytes| About::decode(bytes.clone()).ok())
+    fn described(&self, node: NodeId) -> Described {
+        self.reports.get(&node).map_or_else(|| self.names.of(node, self.facts), |report| report.described.clone())
     }
 
     /// Returns the last known address of a node. Gossip reports evicted nodes that it has not met without an address.
@@ -69,7 +68,7 @@ impl Picture<'_> {
         for member in self.members.nodes.values().filter(|member| member.state.is_live()) {
             let node = member.run.node;
             let before = SPREADING.into_iter().take_while(|other| *other != store);
-            let count: usize = before.map(|other| self.reports.of(node, other, self.facts).leaders()).sum();
+            let count: usize = before.filter_map(|other| Some(self.reports.get(&node)?.of(other)?.leaders)).sum();
             leaders.extend((count > 0).then_some((node, count)));
         }
         leaders
@@ -85,7 +84,6 @@ impl Picture<'_> {
     /// newer than the one that this node has shared by gossip.
     pub(crate) fn landscape(&self, store: &'static str, own: Vec<ReplicaView>) -> Landscape {
         let me = self.members.me;
-        self.reports.keep_only(self.members);
         let mut own = Some(own);
         let mut nodes = BTreeMap::new();
         for (id, member) in &self.members.nodes {
@@ -99,10 +97,12 @@ impl Picture<'_> {
                 MemberState::Left(since) => Liveness::Left(ago(since)),
             };
             let is_me = *id == me;
-            let report = self.reports.of(*id, store, self.facts);
-            let replicas = if is_me { own.take() } else { report.replicas.clone() };
-            let draining = if is_me { self.draining } else { self.about(*id).is_some_and(|about| about.draining) };
-            let Described { name, labels } = self.names.of(*id, self.facts);
+            let shared = self.reports.get(id);
+            let report = shared.and_then(|shared| shared.of(store));
+            let replicas = if is_me { own.take() } else { report.and_then(|report| report.replicas.clone()) };
+            let draining = if is_me { self.draining } else { shared.is_some_and(|shared| shared.draining) };
+            let sealed = shared.map_or(LogFormats::default().sealed, |shared| shared.sealed);
+            let Described { name, labels } = self.described(*id);
             let view = NodeView {
                 run: member.run,
                 address: self.address(*id),
@@ -110,14 +110,14 @@ impl Picture<'_> {
                 labels,
                 liveness,
                 draining,
-                outdated: !is_me && log_format::published(self.facts, *id).sealed < self.writes,
+                outdated: !is_me && sealed < self.writes,
                 room: balance::Room::Enough,
                 full: false,
                 load: balance::Load::default(),
                 region: balance::RegionState::Active,
                 known: replicas.is_some(),
                 replicas: replicas.unwrap_or_default(),
-                settings: report.settings.clone(),
+                settings: report.map(|report| report.settings.clone()).unwrap_or_default(),
             };
             nodes.insert(*id, view);
         }
@@ -138,7 +138,7 @@ impl Picture<'_> {
                     }
                 }
                 None if node.last_seen != LastSeen::Met || since > MEETING => {
-                    let Described { name, labels } = self.names.of(*id, self.facts);
+                    let Described { name, labels } = self.described(*id);
                     let view = NodeView { name, labels, liveness, ..NodeView::unknown(node.run) };
                     nodes.insert(*id, NodeView { address: self.address(*id), ..view });
                 }

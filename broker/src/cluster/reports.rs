@@ -1,9 +1,11 @@
-//! Replicas and options of balancers that the nodes have reported by gossip, decoded once.
+//! Values that the nodes have shared by gossip for the landscapes of the stores, decoded once.
 //!
 //! A node needs the state of all replicas many times a second, and most reports have not changed since the last time.
 
-use super::facts;
-use base_cluster::{Facts, Members};
+use super::names::{Described, Names};
+use super::room::Space;
+use super::{STORES, facts, log_format};
+use base_cluster::{Facts, NodeFacts};
 use base_kv_api::balance::{ReplicaView, Role};
 use base_region::Term;
 use base_types::NodeId;
@@ -26,6 +28,8 @@ pub(crate) struct Report {
     /// Options with which the node runs the balancers. Nodes of earlier releases report only the number of voters, or
     /// nothing.
     pub(crate) settings: BTreeMap<String, String>,
+    /// Number of ranges that the node leads.
+    pub(crate) leaders: usize,
 }
 
 impl Report {
@@ -39,37 +43,65 @@ impl Report {
         }
         let voters = || Some(vec![(VOTERS.to_owned(), facts::decode_voters(voters?).ok()?.to_string())]);
         let settings = settings.and_then(|bytes| facts::decode_pairs(bytes).ok()).or_else(voters);
-        Self { encoded, term, replicas, settings: settings.into_iter().flatten().collect() }
-    }
-
-    /// Returns the number of ranges that the node leads.
-    pub(crate) fn leaders(&self) -> usize {
-        self.replicas.iter().flatten().filter(|replica| replica.role == Role::Leader).count()
+        let leaders = replicas.iter().flatten().filter(|replica| replica.role == Role::Leader).count();
+        Self { encoded, term, replicas, settings: settings.into_iter().flatten().collect(), leaders }
     }
 }
 
-/// Latest report of each node about each store.
-#[derive(Default)]
-pub(crate) struct Reports(Mutex<BTreeMap<(NodeId, &'static str), Arc<Report>>>);
+/// Everything that one node has reported.
+pub(crate) struct NodeReport {
+    stores: BTreeMap<&'static str, Arc<Report>>,
+    pub(crate) described: Described,
+    pub(crate) draining: bool,
+    /// See [`log_format::published`].
+    pub(crate) sealed: u32,
+    pub(super) space: Option<Space>,
+}
 
-impl Reports {
-    pub(crate) fn of(&self, node: NodeId, store: &'static str, facts: &Facts) -> Arc<Report> {
-        let keys = [facts::replicas_key, facts::working_key, facts::settings_key, facts::voters_key];
-        let encoded = keys.map(|key| facts.get(node, &key(store)).cloned());
-        let mut all = self.0.lock();
-        let known = all.get(&(node, store)).filter(|known| known.encoded == encoded).cloned();
-        known.unwrap_or_else(|| {
-            let new = Arc::new(Report::decode(encoded));
-            all.insert((node, store), Arc::clone(&new));
-            new
-        })
+impl NodeReport {
+    /// Decodes the values of a node. Takes the reports of unchanged stores from the `earlier` one.
+    fn decode(node: NodeId, facts: &Facts, names: &Names, earlier: Option<&Self>) -> Self {
+        let of_store = |store: &'static str| {
+            let keys = [facts::replicas_key, facts::working_key, facts::settings_key, facts::voters_key];
+            let encoded = keys.map(|key| facts.get(node, &key(store)).cloned());
+            let known = earlier.and_then(|earlier| earlier.stores.get(store)).filter(|known| known.encoded == encoded);
+            (store, known.cloned().unwrap_or_else(|| Arc::new(Report::decode(encoded))))
+        };
+        Self {
+            stores: STORES.into_iter().map(of_store).collect(),
+            described: names.of(node, facts),
+            draining: facts::is_draining(facts, node),
+            sealed: log_format::published(facts, node).sealed,
+            space: Space::shared_by(node, facts),
+        }
     }
 
-    /// Forgets the reports of nodes that gossip has forgotten.
-    pub(crate) fn keep_only(&self, members: &Members) {
-        let mut all = self.0.lock();
-        if all.len() > super::STORES.len() * members.nodes.len() {
-            all.retain(|(node, _), _| members.get(*node).is_some());
+    pub(crate) fn of(&self, store: &str) -> Option<&Report> {
+        self.stores.get(store).map(|report| &**report)
+    }
+}
+
+/// Reports of all nodes whose values have arrived.
+pub(crate) type NodeReports = BTreeMap<NodeId, Arc<NodeReport>>;
+
+/// Latest reports, with the values from which they were decoded.
+#[derive(Default)]
+pub(crate) struct Reports(Mutex<(Arc<Facts>, Arc<NodeReports>)>);
+
+impl Reports {
+    /// Returns the reports in `facts`. Decodes only those of nodes whose values have changed since the last call.
+    pub(crate) fn decode(&self, facts: &Arc<Facts>, names: &Names) -> Arc<NodeReports> {
+        let (before, known) = &mut *self.0.lock();
+        if !Arc::ptr_eq(before, facts) {
+            let decode = |shared: &NodeFacts| {
+                let (node, earlier) = (shared.run().node, known.get(&shared.run().node));
+                // Gossip copies the values of a node before it changes them, because `before` still refers to them.
+                let unchanged = earlier.filter(|_| before.of(node).is_some_and(|it| std::ptr::eq(it, shared)));
+                let changed = || Arc::new(NodeReport::decode(node, facts, names, earlier.map(|it| &**it)));
+                (node, unchanged.cloned().unwrap_or_else(changed))
+            };
+            (*before, *known) = (Arc::clone(facts), Arc::new(facts.iter().map(decode).collect()));
         }
+        Arc::clone(known)
     }
 }

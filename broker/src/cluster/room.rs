@@ -2,6 +2,7 @@
 //! can take another replica of them. Also shares the size and load of the single range, which may lead to its split.
 
 use super::facts::{decode_pairs, encode_pairs};
+use super::reports::NodeReports;
 use base_cluster::{Cluster, Facts};
 use base_kv::Host;
 use base_kv_api::balance::{Landscape, Liveness, Load, RegionState, Room};
@@ -28,7 +29,7 @@ const SPLIT_LOGS_MAX: u64 = 512 << 20;
 
 /// Disk space of a node, in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Space {
+pub(super) struct Space {
     /// Space until the node refuses messages. The copies of a move that is under way count as free.
     left: u64,
     /// Size of the largest replica of the sessions on the node. A single range counts half, because the node keeps it
@@ -92,7 +93,11 @@ impl Space {
         if all_vote { self.replica.max(self.single.bytes / 3 * 2) } else { self.replica }
     }
 
-    fn shared_by(node: NodeId, facts: &Facts) -> Option<Self> {
+    fn is_full(self) -> bool {
+        self.left == 0
+    }
+
+    pub(super) fn shared_by(node: NodeId, facts: &Facts) -> Option<Self> {
         let pairs = decode_pairs(facts.get(node, KEY)?.clone()).ok()?;
         let number = |name: &str| pairs.iter().find(|(key, _)| key == name)?.1.parse().ok();
         let busy_percent = number("busy").and_then(|percent: u64| u8::try_from(percent).ok()).unwrap_or(0);
@@ -120,9 +125,9 @@ fn room_with_logs(left: u64, replica: u64, logs: u64) -> Room {
 }
 
 /// Sets the room and the load of each node in the landscape of the sessions.
-pub(super) fn fill_in(landscape: &mut Landscape, facts: &Facts) {
+pub(super) fn fill_in(landscape: &mut Landscape, reports: &NodeReports) {
     let live = landscape.nodes.iter().filter(|(_, node)| node.liveness == Liveness::Alive);
-    let spaces: Vec<_> = live.clone().filter_map(|(id, _)| Some((*id, Space::shared_by(*id, facts)?))).collect();
+    let spaces: Vec<_> = live.clone().filter_map(|(id, _)| Some((*id, reports.get(id)?.space?))).collect();
     let singles = live.clone().flat_map(|(_, node)| &node.replicas).filter(|it| it.range.id == 0 && !it.changing);
     let voters = singles.map(|single| single.voters.len()).max();
     // Once the split has begun, the logs reduce the free space by themselves.
@@ -138,13 +143,13 @@ pub(super) fn fill_in(landscape: &mut Landscape, facts: &Facts) {
 
 /// Returns whether the disk of a node is so full that the node refuses messages.
 pub(crate) fn is_full(node: NodeId, facts: &Facts) -> bool {
-    Space::shared_by(node, facts).is_some_and(|space| space.left == 0)
+    Space::shared_by(node, facts).is_some_and(Space::is_full)
 }
 
 /// Marks the live nodes that refuse messages in the landscape of a store.
-pub(super) fn mark_full(landscape: &mut Landscape, facts: &Facts) {
+pub(super) fn mark_full(landscape: &mut Landscape, reports: &NodeReports) {
     for (id, node) in &mut landscape.nodes {
-        if node.liveness == Liveness::Alive && is_full(*id, facts) {
+        if node.liveness == Liveness::Alive && reports.get(id).and_then(|it| it.space).is_some_and(Space::is_full) {
             (node.room, node.full) = (Room::Short, true);
         }
     }

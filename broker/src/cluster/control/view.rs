@@ -22,7 +22,7 @@ impl Control {
     /// Returns the nodes and replicas of the store, from which balancers decide.
     pub(crate) fn landscape(&self) -> Landscape {
         let (members, facts) = (self.cluster.members().borrow().clone(), self.cluster.facts().borrow().clone());
-        let known_nodes = self.known_nodes.all();
+        let (known_nodes, reports) = (self.known_nodes.all(), self.reports.decode(&facts, &self.names));
         let picture = Picture {
             members: &members,
             facts: &facts,
@@ -31,7 +31,7 @@ impl Control {
             now: Instant::now(),
             known_nodes: &known_nodes,
             names: &self.names,
-            reports: &self.reports,
+            reports: &reports,
             writes: self.host.log_format().writes(),
             draining: self.draining.load(Ordering::Relaxed),
         };
@@ -46,15 +46,16 @@ impl Control {
         if met * 2 <= self.expected_nodes && !matches!(landscape.joined, Joined::Looking { .. }) {
             landscape.joined = Joined::Looking { since: Duration::ZERO };
         }
-        self.active_region.agent.amend(&mut landscape, |node| self.reports.of(node, self.store, &facts).term);
+        let term_of = |node| Some(reports.get(&node)?.of(self.store)?.term);
+        self.active_region.agent.amend(&mut landscape, |node| term_of(node).unwrap_or_default());
         if let Some(active) = self.active_region.released.get().filter(|_| !self.active_region.has_record()) {
             landscape.set_active_region(&active.name);
         }
         if self.store == SESSIONS {
             self.host.hide_discarded(&mut landscape);
-            room::fill_in(&mut landscape, &facts);
+            room::fill_in(&mut landscape, &reports);
         }
-        room::mark_full(&mut landscape, &facts);
+        room::mark_full(&mut landscape, &reports);
         landscape
     }
 
