@@ -65,8 +65,9 @@ pub(crate) async fn report(status: Arc<Status>, own_alarms: impl Fn() -> Vec<Ala
     let (mut reported, mut unreached) = (Vec::new(), Vec::new());
     while tokio::time::timeout(LOOK_EVERY, stop.cancelled()).await.is_err() {
         status.share_unreached(&mut unreached);
-        status.give_up_predecessors();
-        let alarms = shared(own_alarms());
+        let alarms = own_alarms();
+        status.give_up_predecessors(alarms.iter().any(|alarm| alarm.condition() == Condition::WaitsForVotes));
+        let alarms = shared(alarms);
         if alarms == reported {
             continue;
         }

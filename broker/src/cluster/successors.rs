@@ -16,8 +16,9 @@ use tracing::info;
 const RETURNS_WITHIN: Duration = Duration::from_secs(30);
 
 impl Status {
-    /// Declares the nodes as gone that others have replaced, so that their votes move at once.
-    pub(super) fn give_up_predecessors(&self) {
+    /// Declares the nodes as gone that others have replaced, so that their votes move at once. `waits_for_votes`
+    /// tells whether this node has the alarm of [`Self::waits_for_votes`].
+    pub(super) fn give_up_predecessors(&self, waits_for_votes: bool) {
         let Some(landscape) = self.controls.first().map(|control| control.landscape()) else { return };
         let give_up = |node: NodeId, cause: &str| {
             let run = self.last_run(node);
@@ -36,9 +37,8 @@ impl Status {
             remembered = if self.has_quorum() { &remembered & &voters } else { BTreeSet::new() };
         }
         met.into_iter().chain(remembered).for_each(|node| give_up(node, "a new node has its name"));
-        for node in
-            self.predecessors(&self.diagnoses()).into_iter().filter(|node| self.may_take_over(*node, &landscape))
-        {
+        let predecessors = if waits_for_votes { self.predecessors(&self.diagnoses()) } else { BTreeSet::new() };
+        for node in predecessors.into_iter().filter(|node| self.may_take_over(*node, &landscape)) {
             give_up(node, "it has been down ever since this node joined");
         }
     }
