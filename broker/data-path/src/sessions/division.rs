@@ -37,12 +37,16 @@ pub(super) async fn follow(landscape: impl Fn() -> Landscape, cluster: &Cluster,
         let present = inbox.division();
         let found = division(&landscape, present);
         let found = if moves && inbox.has_moved() { Some(Division::Spread) } else { found };
+        // Whether all of eight ranges have a leader. The client of a range follows a new leader by itself, so the
+        // frequent changes in gossip can then wait for the next look.
+        let mut is_settled = false;
         // During a promotion, the landscape has only the ranges that are promoted already.
         if let Some(division) = found.filter(|_| !inbox.is_move_suspended()) {
             if present != Some(division) {
                 info!("{}", describe(division));
                 inbox.divide(division);
             }
+            is_settled = division == Division::Spread;
             // While the sessions move, this node uses the single range, and soon the others.
             let others = Some(Division::Spread).filter(|other| moves && division != *other);
             for (division, id) in [Some(division), others].into_iter().flatten().flat_map(ranges) {
@@ -54,12 +58,14 @@ pub(super) async fn follow(landscape: impl Fn() -> Landscape, cluster: &Cluster,
                     let home = leader.voters.get_key_value(&leader.replica);
                     let replicas = home.into_iter().chain(others).map(|(replica, node)| (*replica, *node)).collect();
                     host.use_remotely(spec, RangeMembers { range: leader.range, replicas });
+                } else {
+                    is_settled = false;
                 }
             }
         }
         tokio::select! {
             _ = members.changed() => {}
-            _ = facts.changed() => {}
+            _ = facts.changed(), if !is_settled => {}
             _ = replicas.changed() => {}
             () = sleep(LOOK_AGAIN) => {}
         }
