@@ -794,6 +794,43 @@ async fn a_node_that_was_cut_off_catches_up_before_it_continues_to_deliver_a_que
 }
 
 #[tokio::test]
+async fn a_node_catches_up_before_it_drops_a_job_that_was_read_under_other_rules() {
+    const EVERYTHING: &str = "rules: [{allow: all, topics: '#'}]";
+    for is_denial_undone in [false, true] {
+        let cluster = Cluster::start(2).await;
+        set_rules(&cluster, EVERYTHING);
+        join_and_leave(&cluster, (None, None), "device", "$share/group/jobs/#", QoS::AtLeastOnce).await;
+        let mut other = cluster.connect(0, clean(Version::V5, "other")).await;
+        for topic in ["jobs/sent", "jobs/x"] {
+            other.publish(publish(topic, topic, QoS::AtLeastOnce, 1)).await;
+        }
+        let mut connect = persistent(Version::V5, "device");
+        connect.properties.receive_maximum = std::num::NonZeroU16::new(1);
+        let mut device = cluster.connect(1, connect).await;
+        device.unacknowledged().await;
+
+        let Member { node, to_inboxes, .. } = &cluster.members[1];
+        to_inboxes.is_electing.store(true, Ordering::Relaxed);
+        cluster.skip(Duration::from_secs(1));
+        set_rules(&cluster, "rules: [{deny: subscribe, clients: device, topics: jobs/x}, {allow: all, topics: '#'}]");
+        node.recheck_access();
+        node.shards_have_delivered().await;
+        assert_eq!(node.metrics.node().dropped.get(counters::NOT_AUTHORIZED), 0);
+        if is_denial_undone {
+            set_rules(&cluster, EVERYTHING);
+            to_inboxes.is_electing.store(false, Ordering::Relaxed);
+            assert_eq!(device.next_message().await, None);
+            let mut device = cluster.connect(1, persistent(Version::V5, "device")).await;
+            assert_eq!([device.payload().await, device.payload().await], ["jobs/sent", "jobs/x"]);
+        } else {
+            other.subscribe("$share/group/jobs/#", QoS::AtLeastOnce).await;
+            to_inboxes.is_electing.store(false, Ordering::Relaxed);
+            assert_eq!(other.payload().await, "jobs/x");
+        }
+    }
+}
+
+#[tokio::test]
 async fn a_node_that_is_catching_up_does_not_apply_its_old_rules_to_a_publish() {
     let (allow, deny) = ("rules: [{allow: all, topics: t}]", "rules: [{deny: all, topics: t}]");
     for (old, new) in [(deny, allow), (allow, deny)] {

@@ -168,7 +168,7 @@ impl Shard {
             return false;
         }
         let passed = conn.rare().shares.pass_on(&self.node, live.iter());
-        let lost = (live.len() - passed) as u64 + self.pass_on_entries(conn, &stored);
+        let lost = (live.len() - passed) as u64 + self.pass_on_confirmed(conn, stored);
         if lost > 0 {
             self.report_dropped(conn, counters::NOT_AUTHORIZED, lost);
         }

@@ -6,7 +6,9 @@ use super::connection::Conn;
 use crate::delivery::live::SessionRef;
 use crate::delivery::routing::{Filters, Member, Passing};
 use crate::records::counters;
-use inbox_api::{Entry, Giver};
+use inbox_api::{Entry, Giver, WillFate};
+use mqtt_codec::ReasonCode;
+use mqtt_session::Event;
 use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
@@ -70,6 +72,37 @@ impl Shard {
         let (passings, lost): (Vec<_>, Vec<u64>) = denied.iter().map(begin).unzip();
         self.remove_when_passed(conn, passings);
         lost.iter().sum()
+    }
+
+    /// Like [`Self::pass_on_entries`], for messages that were read before the rules changed. A node that is behind may
+    /// know neither the other members nor the current rules, so it catches up first.
+    pub(super) fn pass_on_confirmed(self: &Rc<Self>, conn: &mut Conn, denied: Vec<Entry>) -> u64 {
+        if denied.is_empty() || !self.node.other_nodes.is_in_cluster() {
+            return self.pass_on_entries(conn, &denied);
+        }
+        conn.rare().passing_on.get_or_insert_default().kept.extend(denied.iter().map(|entry| entry.seq));
+        let (me, shard) = (conn.me, Rc::clone(self));
+        self.spawn_for(me, async move {
+            if !shard.confirm_access(me).await {
+                return;
+            }
+            let Some(found) = shard.find(me) else { return };
+            let is_allowed = |entry: &Entry| {
+                found.borrow_mut().identity.permissions(&shard.node.access).may_receive(&entry.message.topic)
+            };
+            if denied.iter().any(is_allowed) {
+                // Only a new connection reads these messages again.
+                let (reason, will) = (ReasonCode::ServerBusy, WillFate::Publish);
+                return shard.dispatch_to(&found, Event::Disconnect { reason, will });
+            }
+            shard.stop_keeping(me, denied.iter().map(|entry| entry.seq));
+            let mut conn = found.borrow_mut();
+            let lost = shard.pass_on_entries(&mut conn, &denied);
+            if lost > 0 {
+                shard.report_dropped(&conn, counters::NOT_AUTHORIZED, lost);
+            }
+        });
+        0
     }
 
     /// Removes messages from the queue of a session as soon as the other members have them.
