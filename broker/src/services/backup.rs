@@ -69,7 +69,8 @@ pub(super) const NOTES_MAX: usize = 1000;
 const LAST: &str = "last";
 /// Number of blocks that may wait until the receiver takes them.
 const BLOCKS_WAITING: usize = 4;
-/// Time for which a backup waits for a moment at which each range has a leader and few retained messages change.
+/// Time for which a backup waits for a moment at which each range has a leader, few retained messages change, and no
+/// ended session has messages for other members of its shared subscriptions.
 const BEGINS_WITHIN: Duration = Duration::from_secs(8);
 const TRY_AGAIN: Duration = Duration::from_millis(250);
 
@@ -267,8 +268,8 @@ impl Source {
         let why = match until_begun(&mut begin, BEGINS_WITHIN, |begin| try_run(self, begin, parts)) {
             Ok(true) => return,
             Ok(false) if self.without_quorum => "a node could not read its replicas of the sessions".to_owned(),
-            Ok(false) => "too many retained messages change at the same time, or a range of the sessions has no \
-                          leader; try again later"
+            Ok(false) => "too many retained messages change at the same time, a range of the sessions has no leader, \
+                          or ended sessions are passing on messages of shared subscriptions; try again later"
                 .to_owned(),
             Err(KvError { cause, .. }) => cause,
         };
@@ -299,6 +300,9 @@ impl Source {
             let (ranges, has_all) = node.inbox.replicas();
             let by_leaders = ranges > 1 || !has_all;
             node.inbox.snapshot(if by_leaders { RangeChoice::Led } else { RangeChoice::All }, &mut |sessions| {
+                if sessions.has_left_messages()? {
+                    return Ok(());
+                }
                 let mut elsewhere = Elsewhere::default();
                 if by_leaders {
                     elsewhere =

@@ -465,6 +465,14 @@ async fn what_waits_for_a_shared_group_outlives_its_member_until_others_have_it(
         }
         let left = async || node.store.left_behind(&inbox("c"), member.incarnation, 0).await.unwrap().entries;
         assert_eq!(payloads(&left().await), [b"1", b"2", b"3"]);
+        let backup_must_wait = || {
+            let mut has_left = false;
+            let mut check =
+                |sessions: &crate::SessionSnapshot<'_>| sessions.has_left_messages().map(|it| has_left = it);
+            node.store.snapshot(crate::RangeChoice::All, &mut check).unwrap();
+            has_left
+        };
+        assert!(backup_must_wait());
 
         let take = |seq, receiver: u64| {
             let origin = Origin::Left { inbox: inbox("c"), giver: inbox_api::Giver::Ended(member.incarnation), seq };
@@ -478,6 +486,7 @@ async fn what_waits_for_a_shared_group_outlives_its_member_until_others_have_it(
         assert_eq!(payloads(&left().await), [b"2", b"3"]);
         node.store.settle_ended(&[(inbox("c"), member.incarnation)]).await.unwrap();
         assert_eq!(left().await, []);
+        assert!(!backup_must_wait());
     }
     assert_eq!(payloads(&node.fetch("d", other, 1).await), [&b"taken"[..], b"1", b"2", b"3", b"taken"]);
 }

@@ -1,12 +1,15 @@
 //! Calls of the store that read all sessions at one moment, or add sessions and wills from elsewhere.
 
 use crate::range::{DueWill, SessionRange};
+use crate::schema::{KeyKind, ended};
+use crate::state;
 use crate::store::InboxStore;
 use crate::streams::transfer;
 use crate::transfer::export::{Exported, export_sessions};
 use crate::{Added, ArchivedPart, Division, ImportedSession, WillHandling};
 use base_kv_api::{KvError, KvRead, Visit};
 use base_types::{Chain, ClientKey};
+use bytes::Bytes;
 use futures_util::future::join_all;
 use inbox_api::{InboxError, InboxFuture};
 use std::fmt;
@@ -40,6 +43,21 @@ impl SessionSnapshot<'_> {
     #[must_use]
     pub fn ranges(&self) -> Vec<usize> {
         self.first.iter().flat_map(|(index, _, others)| others.ranges().into_iter().chain([*index])).collect()
+    }
+
+    /// Returns whether an ended session still has messages for other members of its shared subscriptions.
+    /// [`Self::each`] leaves these out.
+    ///
+    /// # Errors
+    /// When the stored keys can't be read.
+    pub fn has_left_messages(&self) -> Result<bool, KvError> {
+        let Some((_, keys, others)) = self.first else { return Ok(false) };
+        let (ended_keys, mut found) = (KeyKind::Ended.all(), false);
+        state::each(keys, ended_keys.start.to_vec()..ended_keys.end.to_vec(), |_, value| {
+            found |= ended::decode(Bytes::copy_from_slice(value))?.2.is_some();
+            Ok(())
+        })?;
+        Ok(found || others.has_left_messages()?)
     }
 
     /// Passes all sessions to `each` in parts, until it returns [`Visit::Enough`]. The parts of a session follow one

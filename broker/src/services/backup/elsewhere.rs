@@ -77,6 +77,10 @@ impl Backups {
             let mut begin = Some(begin);
             let choice = replicas.as_deref().map_or(RangeChoice::Led, RangeChoice::Numbered);
             let read = node.inbox.snapshot(choice, &mut |sessions| {
+                // The backup then lacks these ranges, and tries again. Without quorum, waiting would not help.
+                if replicas.is_none() && sessions.has_left_messages()? {
+                    return Ok(());
+                }
                 begin.take().into_iter().for_each(|begin| _ = begin.send(sessions.ranges()));
                 let (mut pace, mut block) = (Pace::default(), Vec::new());
                 let mut send = |block: &mut Vec<u8>| {
