@@ -722,6 +722,9 @@ fn bridges_and_deleted_tenants_are_restored() -> io::Result<()> {
     wait_until("the bridge has a session", Duration::from_secs(300), || has_session(&old))?;
     run(&old, &["tenant", "set", "gone", "Enabled=false"])?;
     run(&old, &["tenant", "delete", "gone", "--yes"])?;
+    run(&old, &["tenant", "set", "again", "Enabled=false"])?;
+    run(&old, &["tenant", "delete", "again", "--yes"])?;
+    run(&old, &["tenant", "set", "again", "Enabled=true"])?;
     run(&old, &["backup", "create", &path("all"), "--since", &path("plain")])?;
     assert!(fs::read(path("all"))?.starts_with(b"hermod backup 2\n"));
     drop(old);
@@ -732,6 +735,9 @@ fn bridges_and_deleted_tenants_are_restored() -> io::Result<()> {
     assert!(!has_session(&new)?);
     let (_, answer) = new.ask("POST /api/v1/tokens?tenant=gone", &[], r#"{"name": "a", "role": "view"}"#)?;
     assert!(answer.contains("was deleted"), "{answer}");
+    // The import of an archive has to know that a name was reused.
+    run(&new, &["backup", "create", &path("restored")])?;
+    assert!(String::from_utf8_lossy(&fs::read(path("restored"))?).contains("\"reused\""));
     let text = run(&new, &["restore", &path("all"), "--only", "bridges"])?;
     assert!(text.contains("1 bridge") && text.contains("the bridge \"up\" will connect"), "{text}");
     assert!(new.ask("GET /api/v1/bridges", &[], "")?.1.contains(&remote.mqtt().to_string()));

@@ -3,7 +3,7 @@
 use super::{Backups, balancers};
 use crate::cluster::Membership;
 use crate::metadata::released::{expiry_of, key_of, text_of};
-use crate::services::editor::{DELETED, Editor, check_login};
+use crate::services::editor::{Editor, check_login};
 use backup_file::{Head, Record, SettingKind};
 use base_types::TenantId;
 use management::AskError;
@@ -39,7 +39,7 @@ enum Source {
 pub(super) struct Settings<'a> {
     view: &'a View,
     source: Source,
-    /// ACL, deleted tenants and balancers.
+    /// ACL, deletions of tenants and balancers.
     extended: Vec<Record>,
     /// Bridges. They end the backup, so that a restore starts them only after their sessions.
     pub(super) bridges: Vec<Record>,
@@ -55,14 +55,11 @@ impl<'a> Settings<'a> {
         let (mut extended, mut bridges) = (membership.map(balancers::records).unwrap_or_default(), Vec::new());
         for (kind, table) in EXTENDED {
             each_row(view, table, source, &mut |key, row| {
-                match kind {
-                    // The reuse of a name only hides earlier events, and a backup has no events.
-                    SettingKind::Deletion if row.value != DELETED => {}
-                    SettingKind::Bridge => {
-                        let tenant = bridge(&key, &row.value).map(|it| it.session.tenant).unwrap_or_default();
-                        bridges.push(record(kind, &Key { tenant, ..key }, row));
-                    }
-                    _ => extended.push(record(kind, &key, row)),
+                if kind == SettingKind::Bridge {
+                    let tenant = bridge(&key, &row.value).map(|it| it.session.tenant).unwrap_or_default();
+                    bridges.push(record(kind, &Key { tenant, ..key }, row));
+                } else {
+                    extended.push(record(kind, &key, row));
                 }
                 Ok(())
             })?;
