@@ -464,40 +464,38 @@ fn an_import_skips_deleted_tenants_even_if_their_names_are_in_use_again() -> io:
 }
 
 #[test]
-fn an_import_keeps_a_reused_tenant_although_the_archived_logs_have_no_write() -> io::Result<()> {
-    let (net, scratch) = (Net::loopback(3), TempDir::new()?);
-    let setup = ClusterSetup { voters: 3, arguments: tenant_logins()?, ..ClusterSetup::of(3)? };
+fn an_import_skips_tenants_that_the_archived_cluster_has_deleted() -> io::Result<()> {
+    let (net, scratch) = (Net::loopback(2), TempDir::new()?);
+    let setup = ClusterSetup { voters: 1, arguments: tenant_logins()?, ..ClusterSetup::of(2)? };
     let mut cluster = Cluster::prepare(&net, setup, scratch.path())?;
-    let until_done = |cluster: &Cluster<'_>, node: usize, command: &str| {
+    let until_done = |cluster: &Cluster<'_>, command: &str| {
         let arguments: Vec<_> = command.split(' ').collect();
-        wait_until(command, LIMIT, || Ok(cluster.run(node, &arguments)?.0 == Some(0)))
+        wait_until(command, LIMIT, || Ok(cluster.run(1, &arguments)?.0 == Some(0)))
     };
-    let store = |at: SocketAddr, tenant: &str| {
+    let store = |at: SocketAddr, tenant: &str, topic: &str| {
         let connect = Connect { login: Some((tenant, "secret")), ..Connect::clean(Level::V5, "device") };
-        let publish = || Client::connect(at, &connect)?.publish("meter", "42", 1, true);
+        let publish = || Client::connect(at, &connect)?.publish(topic, "42", 1, true);
         wait_until("the message is retained", LIMIT, || Ok(publish().is_ok_and(|code| code < 0x80)))
     };
-    let has_voters = |cluster: &Cluster<'_>, count: usize| {
-        let stores = cluster.json(1, "/cluster").unwrap_or_default()["stores"].take();
-        (0..3).all(|store| stores[store]["ranges"][0]["voters"].as_array().is_some_and(|it| it.len() == count))
+    let has_meter = |cluster: &Cluster<'_>| -> io::Result<bool> {
+        Ok(cluster.ask(1, "GET /api/v1/retained?filter=%23&tenant=reused", "")?.1.contains("meter"))
     };
-    cluster.launch_with_seeds(0, &[0])?;
-    ["acme", "other"].into_iter().try_for_each(|tenant| store(cluster.mqtt(0), tenant))?;
-    until_done(&cluster, 0, "tenant delete acme --yes")?;
-    until_done(&cluster, 0, "tenant unset acme Enabled")?;
-    [1, 2].into_iter().try_for_each(|node| cluster.launch_with_seeds(node, &[1, 2]))?;
-    wait_until("both nodes vote", LIMIT, || Ok(has_voters(&cluster, 2)))?;
-    store(cluster.mqtt(1), "acme")?;
-    // A recovered replica begins with an empty Raft log.
-    cluster.kill(2)?;
-    wait_until("the ranges are recovered", LIMIT, || {
-        cluster.run(1, &["recover", "--yes"])?;
-        Ok(has_voters(&cluster, 1))
-    })?;
+    for node in 0..2 {
+        cluster.launch_with_seeds(node, &[node])?;
+        ["moved", "reused"].into_iter().try_for_each(|tenant| store(cluster.mqtt(node), tenant, "first"))?;
+    }
+    for command in ["tenant delete moved --yes", "tenant delete reused --yes", "tenant set reused Enabled=true"] {
+        until_done(&cluster, command)?;
+    }
+    store(cluster.mqtt(1), "reused", "meter")?;
+    cluster.kill(0).and_then(|()| cluster.launch(0))?;
+    until_done(&cluster, "archive create --yes")?;
 
-    cluster.kill(0).and_then(|()| cluster.launch_with_seeds(0, &[0, 1]))?;
-    until_done(&cluster, 1, "archive create --yes")?;
-    until_done(&cluster, 1, "archive import")?;
-    assert!(cluster.ask(1, "GET /api/v1/retained?filter=%23&tenant=acme", "")?.1.contains("meter"));
+    until_done(&cluster, "archive import --metadata --reused-tenant moved")?;
+    assert!(!has_meter(&cluster)?);
+    // The deletion has disabled the tenant only in the archive.
+    store(cluster.mqtt(1), "moved", "second")?;
+    until_done(&cluster, "archive import --reused-tenant reused")?;
+    assert!(has_meter(&cluster)?);
     Ok(())
 }

@@ -55,7 +55,7 @@ enum Action {
         /// Also add the archived users, tokens, bans, settings and bridges that are absent, even removed ones
         #[arg(long)]
         metadata: bool,
-        /// Also import the data of this tenant, which was deleted and has been enabled again
+        /// Also import the data of this enabled tenant, although a tenant with its name was once deleted
         #[arg(long, value_name = "TENANT")]
         reused_tenant: Option<String>,
     },

@@ -128,7 +128,7 @@ impl Nodes {
     }
 
     /// Reads the tables of an archive. They count as empty until their import is complete.
-    async fn read_tables<T: Default + Send + 'static>(
+    pub(super) async fn read_tables<T: Default + Send + 'static>(
         &self,
         archive: &Archive,
         read: impl Fn(Tables<'_>) -> Result<T, KvError> + Send + 'static,

@@ -1,21 +1,49 @@
-//! Keeps the import of an archive from bringing back the data of a deleted tenant (P14).
+//! Keeps the import of an archive from mixing up a deleted tenant and another one with its name (P13, P14).
+//!
+//! Stored data names its tenant, but not which bearer of that name. Times don't tell, because a cut-off replica keeps
+//! writing without learning of a deletion. Equal rows in [`Table::Deletions`] don't either, because the replicas of the
+//! other stores can lag behind that of the route store. So after any deletion, the operator decides.
 
 use super::Nodes;
+use crate::metadata::STORE;
 use crate::services::editor::{DELETED, deletion_of};
-use base_kv_api::RangeId;
 use base_kv_api::recovery::Archive;
-use base_types::{TenantId, WallMs};
+use base_types::TenantId;
 use management::AskError;
-use metadata_store::View;
+use metadata_store::{Row, Scope, Table, Tables, View};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+/// History of the name of a tenant, as one side of an import knows it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum History {
+    NeverDeleted,
+    /// A tenant with this name was deleted, and the data may belong to it or to a later one.
+    Ambiguous,
+    Deleted,
+}
+
+impl History {
+    fn of(deletion: &Row) -> Self {
+        if deletion.value == DELETED { Self::Deleted } else { Self::Ambiguous }
+    }
+}
+
+/// Returns whether a tenant is imported. `is_named` says that the operator takes both sides for the same tenant.
+fn is_imported(archived: History, present: History, is_named: bool) -> bool {
+    match (archived, present) {
+        (History::NeverDeleted, History::NeverDeleted) => true,
+        (History::Deleted, _) | (_, History::Deleted) => false,
+        _ => is_named,
+    }
+}
+
 /// Chooses the tenants whose data one request imports.
 pub(super) struct TenantFilter {
     view: Arc<View>,
-    /// Time after which the archive has learned of no deletion, if it is known.
-    informed_until: Option<WallMs>,
+    /// Tenants that were ever deleted on the side of the archive.
+    archived: BTreeMap<TenantId, History>,
     /// Tenant whose archived data belongs to the present bearer of its name, as the operator has said.
     reused: Option<String>,
     /// Tenants that were found so far, and whether their data is imported.
@@ -25,7 +53,7 @@ pub(super) struct TenantFilter {
 impl TenantFilter {
     /// Returns whether the archived data of a tenant is imported.
     pub(super) fn admits(&self, tenant: &TenantId) -> bool {
-        *self.found.lock().entry(tenant.clone()).or_insert_with(|| !self.was_deleted(tenant))
+        *self.found.lock().entry(tenant.clone()).or_insert_with(|| self.may_import(tenant))
     }
 
     /// Returns the names of the tenants that were not admitted.
@@ -34,25 +62,11 @@ impl TenantFilter {
         found.iter().filter(|(_, is_admitted)| !**is_admitted).map(|(tenant, _)| tenant.as_str().to_owned()).collect()
     }
 
-    /// Returns whether a tenant is deleted, or has left its name to one that is younger than the archived data.
-    fn was_deleted(&self, tenant: &TenantId) -> bool {
-        let row = self.view.cached_row(&deletion_of(tenant));
-        let is_younger = |since: WallMs| self.informed_until.is_none_or(|at| at <= since);
-        let is_chosen = self.reused.as_deref() == Some(tenant.as_str());
-        row.is_some_and(|row| row.value == DELETED || is_younger(row.changed) && !is_chosen)
+    fn may_import(&self, tenant: &TenantId) -> bool {
+        let archived = self.archived.get(tenant).copied().unwrap_or(History::NeverDeleted);
+        let present = self.view.cached_row(&deletion_of(tenant)).map_or(History::NeverDeleted, |row| History::of(&row));
+        is_imported(archived, present, self.reused.as_deref() == Some(tenant.as_str()))
     }
-}
-
-/// Returns the time after which an archived replica of `range` has learned of no deletion. A replica that was cut off
-/// can have writes from after the recovery or promotion that has parted it from its `successor`.
-fn informed_until(last_write: WallMs, range: RangeId, successor: Option<RangeId>) -> WallMs {
-    let parted_at = match successor {
-        Some(successor) if successor.succeeds(&range) => successor.recovered_at(),
-        // The recovery was undone.
-        Some(successor) if range.succeeds(&successor) => range.recovered_at(),
-        _ => None,
-    };
-    parted_at.map_or(last_write, |at| at.min(last_write))
 }
 
 impl Nodes {
@@ -63,21 +77,37 @@ impl Nodes {
         reused: Option<String>,
     ) -> Result<Arc<TenantFilter>, AskError> {
         self.learn_deletions().await?;
-        let last_write = self.host.last_write(archive).await.map_err(AskError::conflict)?;
-        let informed_until = last_write.map(|at| informed_until(at, archive.range, archive.successor));
-        Ok(Arc::new(TenantFilter {
-            view: Arc::clone(self.metadata.view()),
-            informed_until,
-            reused,
-            found: Mutex::default(),
-        }))
+        let archived = self.archived_deletions(archive).await?;
+        Ok(Arc::new(TenantFilter { view: Arc::clone(self.metadata.view()), archived, reused, found: Mutex::default() }))
+    }
+
+    /// Returns the tenants that were ever deleted on the side of an archive.
+    async fn archived_deletions(&self, archive: &Archive) -> Result<BTreeMap<TenantId, History>, AskError> {
+        let read = |tables: Tables<'_>| tables.page(&Scope::Table(Table::Deletions), None, usize::MAX);
+        if archive.store == STORE {
+            let rows = self.read_tables(archive, read).await?;
+            return Ok(rows.into_iter().map(|(key, row)| (key.tenant, History::of(&row))).collect());
+        }
+        // Stores are archived separately, so any archive of the route store can be older or newer than this one.
+        let (archives, mut deleted) = (self.host.archives().await.map_err(AskError::conflict)?, BTreeMap::new());
+        for routes in archives.iter().filter(|it| it.store == STORE) {
+            let rows = self.read_tables(routes, read).await.map_err(|error| {
+                AskError::conflict(format!(
+                    "the import can't tell which tenants were deleted in the archive {}: {error}; try again, or \
+                     delete that archive",
+                    routes.replica
+                ))
+            })?;
+            deleted.extend(rows.into_iter().map(|(key, _)| (key.tenant, History::Ambiguous)));
+        }
+        Ok(deleted)
     }
 
     /// Fails if the deletion of an admitted tenant has begun meanwhile, because it may have missed the imported data.
     pub(super) async fn check_admitted(&self, tenants: &TenantFilter) -> Result<(), AskError> {
         self.learn_deletions().await?;
         let found = tenants.found.lock();
-        match found.iter().find(|(tenant, is_admitted)| **is_admitted && tenants.was_deleted(tenant)) {
+        match found.iter().find(|(tenant, is_admitted)| **is_admitted && !tenants.may_import(tenant)) {
             Some((tenant, _)) => Err(AskError::conflict(format!(
                 "the tenant {:?} was deleted during the import; delete it again, and repeat the import",
                 tenant.as_str()
@@ -94,16 +124,24 @@ impl Nodes {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use super::History::{Ambiguous, Deleted, NeverDeleted};
+    use super::is_imported;
 
     #[test]
-    fn a_replica_that_was_cut_off_has_learned_of_no_deletion_since_it_was_replaced() {
-        let (before, parted_at, after) = (WallMs(1_000), WallMs(2_000), WallMs(3_000));
-        let old = RangeId { id: 0, lineage: 1, epoch: 1 };
-        let new = old.recovered(parted_at, 0, 1);
-        assert_eq!(informed_until(after, old, Some(old.promoted(parted_at, 0, 1))), parted_at);
-        assert_eq!(informed_until(after, new, Some(old)), parted_at);
-        assert_eq!(informed_until(before, old, Some(new)), before);
-        assert_eq!(informed_until(after, old, Some(RangeId { lineage: 2, ..new })), after);
+    fn a_tenant_that_either_side_has_ever_deleted_is_imported_only_if_it_is_named_and_in_use() {
+        for (archived, present, unnamed, named) in [
+            (NeverDeleted, NeverDeleted, true, true),
+            (NeverDeleted, Ambiguous, false, true),
+            (Ambiguous, NeverDeleted, false, true),
+            (Ambiguous, Ambiguous, false, true),
+            (NeverDeleted, Deleted, false, false),
+            (Ambiguous, Deleted, false, false),
+            (Deleted, NeverDeleted, false, false),
+            (Deleted, Ambiguous, false, false),
+            (Deleted, Deleted, false, false),
+        ] {
+            let found = [false, true].map(|is_named| is_imported(archived, present, is_named));
+            assert_eq!(found, [unnamed, named], "{archived:?} in the archive, {present:?} in the cluster");
+        }
     }
 }
