@@ -4,11 +4,10 @@
 use super::Host;
 use super::record::State;
 use crate::off_thread::off_thread;
-use crate::raft::{Applied, LogStore, Slot, applied_key};
+use crate::raft::{LogStore, Slot};
 use crate::range::Shared;
 use base_kv_api::recovery::{Archive, OwnWrites};
 use base_kv_api::{KvError, ReplicaId};
-use base_types::WallMs;
 use openraft::EntryPayload;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -37,19 +36,6 @@ impl Host {
         let from = archive.fork.last_common().map_or(0, |(_, index)| index + 1);
         let counted = off_thread(move || count(&shared, slot, from)).await;
         counted.map_err(|error| KvError { doing: "read the Raft log of an archive", cause: error.to_string() })?
-    }
-
-    /// Returns the time of the last write in an archived replica's data, or `None` if it has no data.
-    ///
-    /// # Errors
-    /// Fails if the data of the replica can't be read.
-    pub async fn last_write(&self, archive: &Archive) -> Result<Option<WallMs>, KvError> {
-        let (slot, data) = (Slot(archive.replica.counter), Arc::clone(&self.inner.shared.data));
-        let failed = |cause: String| KvError { doing: "read an archive", cause };
-        let found =
-            off_thread(move || data.get(&applied_key(slot))).await.map_err(|error| failed(error.to_string()))??;
-        let applied = found.map(Applied::decode).transpose().map_err(|error| failed(error.to_string()))?;
-        Ok(applied.map(|applied| applied.stamped))
     }
 }
 
