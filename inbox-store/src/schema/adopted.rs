@@ -6,7 +6,11 @@
 //! Value: format version (1 byte), then the fields of [`Adopted`], with numbers as varints and the
 //! flags in one byte.
 //!
-//! The records are never deleted; they take a few bytes for each session.
+//! Archives of the same range can have different messages under the same number, so further records have the
+//! [`fingerprint`] of each message that came from an archive. Key: that of the session's record, and the number of the
+//! message divided by [`BLOCK`] (8 bytes). Value: the fingerprints (8 bytes each).
+//!
+//! The records are never deleted; they take a few bytes for each session and archived message.
 
 use super::KeyKind;
 use base_types::wire::{Reader, WireError, put_varint};
@@ -16,6 +20,11 @@ const FORMAT: u8 = 1;
 const WHOLE: u8 = 1;
 /// Needs log format 5.
 const AWAITS_WILL: u8 = 2;
+/// Needs log format 5.
+const HAS_DIVERGED: u8 = 4;
+
+/// Number of consecutive message numbers whose fingerprints share a record.
+pub(crate) const BLOCK: u64 = 256;
 
 /// lineage of the record that covers all restores of a session from backups.
 pub(crate) const ANY_RESTORE: u64 = 0;
@@ -24,12 +33,14 @@ pub(crate) const ANY_RESTORE: u64 = 0;
 pub(crate) struct Adopted {
     /// Number of the session in this cluster to which the imported data was added; 0 if there is none.
     pub(crate) target: u64,
-    /// Number of the next queued message to import. All messages below this number are imported.
+    /// Number of the next queued message to import. The fingerprints decide instead for archived messages.
     pub(crate) next_seq: u64,
     /// Whether the import created the session in this cluster, so that imported messages keep their numbers.
     pub(crate) whole: bool,
     /// Whether the import has postponed the will of the session, and has not come back to it yet.
     pub(crate) awaits_will: bool,
+    /// Whether an archived message could not keep its number. Later ones don't either, or they would overtake it.
+    pub(crate) has_diverged: bool,
 }
 
 pub(crate) fn key(lineage: u64, incarnation: u64, attach: u64) -> [u8; 25] {
@@ -40,12 +51,27 @@ pub(crate) fn key(lineage: u64, incarnation: u64, attach: u64) -> [u8; 25] {
     key
 }
 
+/// Returns the key of the fingerprints that include the one of message `seq`. `session` is the [`key`] of its session.
+pub(crate) fn fingerprints_key(session: &[u8], seq: u64) -> Vec<u8> {
+    [session, &(seq / BLOCK).to_be_bytes()[..]].concat()
+}
+
+/// Returns a hash (FNV-1a) of a queued message and its number. The hash is stored, so it must never change.
+pub(crate) fn fingerprint(seq: u64, message: &[u8]) -> [u8; 8] {
+    let add = |hash: u64, byte: &u8| (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3);
+    seq.to_be_bytes().iter().chain(message).fold(0xcbf2_9ce4_8422_2325_u64, add).to_be_bytes()
+}
+
 pub(crate) fn encode(adopted: &Adopted) -> Vec<u8> {
     let mut out = Vec::with_capacity(16);
     out.put_u8(FORMAT);
     put_varint(&mut out, adopted.target);
     put_varint(&mut out, adopted.next_seq);
-    out.put_u8((u8::from(adopted.whole) * WHOLE) | (u8::from(adopted.awaits_will) * AWAITS_WILL));
+    out.put_u8(
+        (u8::from(adopted.whole) * WHOLE)
+            | (u8::from(adopted.awaits_will) * AWAITS_WILL)
+            | (u8::from(adopted.has_diverged) * HAS_DIVERGED),
+    );
     out
 }
 
@@ -57,7 +83,13 @@ pub(crate) fn decode(value: Bytes) -> Result<Adopted, WireError> {
     }
     let (target, next_seq, flags) = (r.varint()?, r.varint()?, r.u8()?);
     r.finish()?;
-    Ok(Adopted { target, next_seq, whole: flags & WHOLE != 0, awaits_will: flags & AWAITS_WILL != 0 })
+    Ok(Adopted {
+        target,
+        next_seq,
+        whole: flags & WHOLE != 0,
+        awaits_will: flags & AWAITS_WILL != 0,
+        has_diverged: flags & HAS_DIVERGED != 0,
+    })
 }
 
 #[cfg(test)]
@@ -67,8 +99,8 @@ mod tests {
 
     proptest! {
         #[test]
-        fn values_round_trip((target, next_seq, whole, awaits_will) in any::<(u64, u64, bool, bool)>()) {
-            let adopted = Adopted { target, next_seq, whole, awaits_will };
+        fn values_round_trip((target, next_seq, whole, awaits_will, has_diverged) in any::<(u64, u64, bool, bool, bool)>()) {
+            let adopted = Adopted { target, next_seq, whole, awaits_will, has_diverged };
             prop_assert_eq!(decode(encode(&adopted).into()), Ok(adopted));
         }
     }

@@ -52,6 +52,29 @@ fn note_restored(adopted: Adopted, number: u64, space: &mut dyn KvSpace) -> Resu
     Ok(())
 }
 
+/// Returns the archived messages that no import has added yet, and records them. `session` is the key of the record of
+/// their session.
+fn take_unknown(
+    session: &[u8],
+    entries: &[(u64, EntryHead, Bytes)],
+    space: &mut dyn KvSpace,
+) -> Result<Vec<(u64, EntryHead, Bytes)>, KvError> {
+    let mut unknown = Vec::new();
+    for block in entries.chunk_by(|a, b| a.0 / adopted::BLOCK == b.0 / adopted::BLOCK) {
+        let key = adopted::fingerprints_key(session, block[0].0);
+        let mut known: Vec<u8> = space.get(&key)?.map(Vec::from).unwrap_or_default();
+        for entry in block {
+            let fingerprint = adopted::fingerprint(entry.0, &entry.2);
+            if !known.as_chunks::<8>().0.contains(&fingerprint) {
+                known.extend_from_slice(&fingerprint);
+                unknown.push(entry.clone());
+            }
+        }
+        space.put(&key, &known);
+    }
+    Ok(unknown)
+}
+
 impl State {
     /// Imports a part of the sessions of another cluster that was joined to this one, unless it was imported before.
     ///
@@ -68,7 +91,7 @@ impl State {
     ) -> Result<Bytes, KvError> {
         let attach = match part {
             Part::Will { attach, .. } => *attach,
-            Part::Inbox(_) | Part::Subscriptions(_) | Part::Entries(_) => 0,
+            Part::Inbox(_) | Part::Subscriptions(_) | Part::Entries(_) | Part::ArchivedEntries(_) => 0,
         };
         let key = adopted::key(lineage, incarnation, attach);
         let known = read_adopted(&key, space)?;
@@ -121,7 +144,13 @@ impl State {
                 adopted
             }
             (Part::Entries(entries), Some(adopted)) => {
-                let adopted = self.adopt_entries(adopted, entries, space);
+                let adopted = self.adopt_entries(adopted, entries, false, space);
+                note_restored(adopted, incarnation, space)?;
+                adopted
+            }
+            (Part::ArchivedEntries(entries), Some(adopted)) if self.inboxes.contains_key(&adopted.target) => {
+                let unknown = take_unknown(&key, entries, space)?;
+                let adopted = self.adopt_entries(adopted, &unknown, true, space);
                 note_restored(adopted, incarnation, space)?;
                 adopted
             }
@@ -301,20 +330,25 @@ impl State {
     }
 
     /// Queues imported messages. The limits of the queue don't apply, because the other cluster has already
-    /// acknowledged these messages to their publishers.
+    /// acknowledged these messages to their publishers. With `is_archived`, the caller has left out the repetitions.
     fn adopt_entries(
         &mut self,
         mut adopted: Adopted,
         entries: &[(u64, EntryHead, Bytes)],
+        is_archived: bool,
         space: &mut dyn KvSpace,
     ) -> Adopted {
-        let target = adopted.target;
-        for (seq, head, message) in entries.iter().filter(|(seq, ..)| *seq >= adopted.next_seq) {
+        let (target, first) = (adopted.target, if is_archived { 0 } else { adopted.next_seq });
+        for (seq, head, message) in entries.iter().filter(|(seq, ..)| *seq >= first) {
             let Some(inbox) = self.inboxes.get_mut(&target) else { break };
             let new = NewEntry { head: head.clone(), body: EntryBody::Inline(message.clone()) };
+            // In another archive, the number may belong to a message that waits for its PUBCOMP.
+            let is_released = is_archived && inbox.released.iter().any(|released| released.seq == *seq);
             // Entries keep their old numbers only if the client has not connected since the import began: the
             // connection would not look back for numbers that were missing.
             if adopted.whole
+                && !adopted.has_diverged
+                && !is_released
                 && inbox.record.version.attach == 1
                 && !inbox.record.is_attached()
                 && inbox.seqs.restore(*seq)
@@ -323,6 +357,7 @@ impl State {
             } else {
                 let seq = inbox.push(&new, &mut self.ledger, &mut self.scratch, space);
                 self.remember(target, seq, None);
+                adopted.has_diverged |= is_archived;
             }
         }
         if let Some((last, ..)) = entries.last() {

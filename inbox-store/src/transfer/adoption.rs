@@ -30,6 +30,9 @@ pub(crate) enum Part {
     Subscriptions(Vec<(SubscriptionFilter, SubscriptionOptions)>),
     /// Queued messages in order, each with its number.
     Entries(Vec<(u64, EntryHead, Bytes)>),
+    /// Like [`Self::Entries`], but only a message with the same number and content counts as a repetition: an archive
+    /// includes log entries that were never committed. Requires [`RESUMABLE_FORMAT`].
+    ArchivedEntries(Vec<(u64, EntryHead, Bytes)>),
     /// Will whose session is gone, or belongs to a later connection by now. A will without a due time is due now.
     Will {
         attach: u64,
@@ -88,6 +91,7 @@ const RESTORED_INBOX: u8 = 5;
 const RESUMABLE_INBOX: u8 = 6;
 const PAUSED_INBOX: u8 = 7;
 const OUTDATED_WILL: u8 = 8;
+const ARCHIVED_ENTRIES: u8 = 9;
 
 // So are these, which precede the will of a session.
 const NO_WILL: u8 = 0;
@@ -97,7 +101,8 @@ const POSTPONED: u8 = 3;
 
 /// First format version of the Raft log with [`RESTORED_INBOX`].
 pub(crate) const RESTORED_FORMAT: u32 = 4;
-/// First format version of the Raft log with [`RESUMABLE_INBOX`], [`PAUSED_INBOX`] and [`OUTDATED_WILL`].
+/// First format version of the Raft log with [`RESUMABLE_INBOX`], [`PAUSED_INBOX`], [`OUTDATED_WILL`] and
+/// [`ARCHIVED_ENTRIES`].
 pub(crate) const RESUMABLE_FORMAT: u32 = 5;
 
 fn put_will(out: &mut impl BufMut, record: &WillRecord) {
@@ -116,6 +121,13 @@ fn read_will(inbox: Inbox, r: &mut Reader) -> Result<Box<Inbox>, WireError> {
         other => return Err(WireError::Invalid { what: "the handling of an imported will", value: other.into() }),
     };
     Ok(Box::new(Inbox { will: Some(will::decode(r.prefixed()?)?), will_handling, ..inbox }))
+}
+
+fn read_entry(r: &mut Reader) -> Result<(u64, EntryHead, Bytes), WireError> {
+    match (r.varint()?, entry::decode(r.prefixed()?)?) {
+        (seq, (head, EntryBody::Inline(message))) => Ok((seq, head, message)),
+        (seq, _) => Err(WireError::Invalid { what: "an imported entry: its message is missing", value: seq }),
+    }
 }
 
 impl Part {
@@ -171,8 +183,8 @@ impl Part {
                     options.encode_to(out);
                 }
             }
-            Self::Entries(entries) => {
-                out.put_u8(ENTRIES);
+            Self::Entries(entries) | Self::ArchivedEntries(entries) => {
+                out.put_u8(if matches!(self, Self::Entries(_)) { ENTRIES } else { ARCHIVED_ENTRIES });
                 put_varint(out, entries.len() as u64);
                 for (seq, head, message) in entries {
                     put_varint(out, *seq);
@@ -217,10 +229,8 @@ impl Part {
             SUBSCRIPTIONS => Self::Subscriptions(read_list(r, |r| {
                 Ok((SubscriptionFilter::decode(r)?, SubscriptionOptions::decode(r)?))
             })?),
-            ENTRIES => Self::Entries(read_list(r, |r| match (r.varint()?, entry::decode(r.prefixed()?)?) {
-                (seq, (head, EntryBody::Inline(message))) => Ok((seq, head, message)),
-                (seq, _) => Err(WireError::Invalid { what: "an imported entry: its message is missing", value: seq }),
-            })?),
+            ENTRIES => Self::Entries(read_list(r, read_entry)?),
+            ARCHIVED_ENTRIES => Self::ArchivedEntries(read_list(r, read_entry)?),
             kind @ (WILL | OUTDATED_WILL) => Self::Will {
                 attach: r.varint()?,
                 will: Box::new(will::decode(r.prefixed()?)?),

@@ -26,7 +26,7 @@ impl ArchivedPart {
         let record = match &self.part {
             Part::Inbox(inbox) => inbox.will.as_ref()?,
             Part::Will { will, .. } => will,
-            Part::Subscriptions(_) | Part::Entries(_) => return None,
+            Part::Subscriptions(_) | Part::Entries(_) | Part::ArchivedEntries(_) => return None,
         };
         Some((&self.client, &record.will.owner))
     }
@@ -36,7 +36,7 @@ impl ArchivedPart {
         match &mut self.part {
             Part::Inbox(inbox) => Some(&mut inbox.will.as_mut()?.will.message),
             Part::Will { will, .. } => Some(&mut will.will.message),
-            Part::Subscriptions(_) | Part::Entries(_) => None,
+            Part::Subscriptions(_) | Part::Entries(_) | Part::ArchivedEntries(_) => None,
         }
     }
 
@@ -45,7 +45,7 @@ impl ArchivedPart {
         match &mut self.part {
             Part::Inbox(inbox) => inbox.will_handling = wanted,
             Part::Will { handling, .. } => *handling = wanted,
-            Part::Subscriptions(_) | Part::Entries(_) => {}
+            Part::Subscriptions(_) | Part::Entries(_) | Part::ArchivedEntries(_) => {}
         }
     }
 }

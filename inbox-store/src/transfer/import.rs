@@ -180,7 +180,13 @@ impl SessionRange {
     /// Adds a part of an archived session, which may come from another range.
     pub(crate) fn adopt_archived(&self, archived: &ArchivedPart, chain: Chain) -> InboxFuture<()> {
         let ArchivedPart { lineage, incarnation, part, .. } = archived;
-        let Some(command) = self.adopt_command((*lineage, *incarnation), part) else {
+        let part = match part {
+            Part::Entries(entries) if self.range.may_write(adoption::RESUMABLE_FORMAT) => {
+                Cow::Owned(Part::ArchivedEntries(entries.clone()))
+            }
+            _ => Cow::Borrowed(part),
+        };
+        let Some(command) = self.adopt_command((*lineage, *incarnation), &part) else {
             return Box::pin(std::future::ready(Ok(())));
         };
         let reply = self.range.mutate_in_chain(command, chain);
@@ -189,7 +195,7 @@ impl SessionRange {
 }
 
 /// Splits queued messages into parts of limited size.
-fn entries(messages: &[Entry]) -> Vec<Part> {
+pub(super) fn entries(messages: &[Entry]) -> Vec<Part> {
     let (mut parts, mut part, mut bytes) = (Vec::new(), Vec::new(), 0);
     for Entry { seq, message, qos, retain, subscription_identifiers, .. } in messages {
         let head = EntryHead {

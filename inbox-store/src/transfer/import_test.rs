@@ -2,7 +2,7 @@
 
 use crate::store::store_test::{Node, eventually, with_will};
 use crate::testing::{LIMITS, START, attach, inbox, message, will};
-use crate::{Added, DueWill, Exported, ImportedSession, ImportedState, RangeChoice, WillHandling};
+use crate::{Added, ArchivedPart, DueWill, Exported, ImportedSession, ImportedState, RangeChoice, WillHandling};
 use base_kv_api::{NEWEST_LOG_FORMAT, Visit};
 use base_types::{PacketId, QoS, SubscriptionFilter, SubscriptionOptions, WallMs};
 use inbox_api::{AttachError, Entry, PendingWill};
@@ -343,5 +343,42 @@ async fn a_will_comes_with_its_session_while_a_node_could_not_add_it_later() {
     for handling in [WillHandling::Postpone, WillHandling::Schedule] {
         import_with_will(&node, handling).await;
         assert_eq!((node.store.stats().wills, node.store.stats().outdated_wills), (1, 0));
+    }
+}
+
+/// Imports archives of the same session, whose queues begin at these numbers and have a message for each letter.
+/// Returns the resulting queue.
+async fn queue_from(format: u32, archives: &[(u64, &str)]) -> String {
+    let (node, _) = Node::restricted(format);
+    node.store.import(ImportedSession { messages: Vec::new(), ..session() }).await.unwrap();
+    for &(first, letters) in archives {
+        let entry = |(seq, letter): (u64, u8)| Entry {
+            seq,
+            message: Arc::new(message(&[letter])),
+            ..session().messages[0].clone()
+        };
+        let queue: Vec<Entry> = (first..).zip(letters.bytes()).map(entry).collect();
+        let archived = |part| ArchivedPart { place: Vec::new(), client: inbox("c"), lineage: 99, incarnation: 1, part };
+        let parts: Vec<ArchivedPart> = super::import::entries(&queue).into_iter().map(archived).collect();
+        node.store.adopt(&parts).await.unwrap();
+    }
+    let attached = node.store.attach(attach("c", 100)).await.unwrap();
+    let queue = node.store.fetch(&inbox("c"), attached.version.unwrap(), 1, 100, 1 << 20).await.unwrap();
+    queue.iter().map(|entry| char::from(entry.message.payload[0])).collect()
+}
+
+#[tokio::test]
+async fn archives_with_different_messages_under_one_number_lose_none_and_keep_their_order() {
+    let (deposed, acknowledged) = ((8, "ax"), (8, "abcd"));
+    assert_eq!(queue_from(NEWEST_LOG_FORMAT, &[deposed, acknowledged, acknowledged, deposed]).await, "axbcd");
+    assert_eq!(queue_from(NEWEST_LOG_FORMAT, &[acknowledged, deposed]).await, "abcdx");
+    // Messages that were never committed have pushed the oldest ones out of a full queue.
+    assert_eq!(queue_from(NEWEST_LOG_FORMAT, &[(10, "xy"), (8, "ab")]).await, "abxy");
+}
+
+#[tokio::test]
+async fn archives_that_agree_add_each_message_once() {
+    for format in [4, NEWEST_LOG_FORMAT] {
+        assert_eq!(queue_from(format, &[(8, "aa"), (8, "aabc"), (8, "aabc"), (9, "abc")]).await, "aabc");
     }
 }
