@@ -54,7 +54,7 @@ mod will_only;
 mod testing;
 
 pub use crate::transfer::adoption::WillHandling;
-pub use crate::transfer::archive::{ArchivePass, ArchivedPart, archived_parts};
+pub use crate::transfer::archive::{ArchivePass, ArchivedMove, ArchivedPart, archived_parts};
 pub use crate::transfer::calls::RangeChoice;
 pub use crate::transfer::export::{Exported, export_queues};
 pub use crate::transfer::import::Added;

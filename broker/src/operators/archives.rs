@@ -9,7 +9,9 @@ use base_kv_api::recovery::{Archive, Fork};
 use base_types::{ClientKey, Message, TenantId};
 use hermod_data_path::delivery::{routes, tie_to_username};
 use hermod_data_path::sessions::SESSIONS;
-use inbox_store::{ArchivePass, ArchivedPart, Division, WillHandling, archived_parts, export_queues, stream_pieces};
+use inbox_store::{
+    ArchivePass, ArchivedMove, ArchivedPart, Division, WillHandling, archived_parts, export_queues, stream_pieces,
+};
 use management::AskError;
 use management::model::{
     self, ArchiveImport, ArchivePage, ArchivePart, ArchivedMessage, Archives, CreatedArchives, DeletedArchive,
@@ -17,6 +19,7 @@ use management::model::{
 };
 use parking_lot::Mutex;
 use retain_store::{export_retained, tenant_at};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 /// Number of payload bytes after which a page of exported messages ends.
@@ -40,14 +43,14 @@ impl Nodes {
         for archive in self.host.archives().await.map_err(failed)? {
             // A successor that was replaced in turn may have lost the writes that it had taken over.
             let own = self.host.own_writes(&archive).await.ok().filter(|own| own.writes > 0 || self.leads_on(&archive));
-            let metadata_rows = self.archived_rows(&archive).await;
+            let (metadata_rows, replaced) = (self.archived_rows(&archive).await, is_replaced(&archive));
             archives.push(model::Archive {
                 metadata_rows,
                 replica: archive.replica.to_string(),
                 store: archive.store,
                 range: archive.range.to_string(),
                 successor: archive.successor.map(|range| range.to_string()),
-                replaced: archive.successor.is_some_and(|range| range.lineage != archive.range.lineage),
+                replaced,
                 at_millis: archive.at.map(|at| at.0),
                 fork_index: archive.fork.last_common().map(|(_, index)| index),
                 fork_unknown: archive.fork == Fork::Unknown,
@@ -126,6 +129,9 @@ impl Nodes {
         tenants: &Arc<TenantFilter>,
     ) -> Result<ImportedPart, AskError> {
         let archive = found.replica.to_string();
+        if self.continuing_ranges(&found).await?.len() == Division::Spread.ranges().count() {
+            return Ok(ImportedPart { archive, ..ImportedPart::default() });
+        }
         if let (SESSIONS, [IN_STREAMS, after @ ..]) = (found.store.as_str(), &after[..]) {
             return self.import_streams(&found, after.to_vec(), tenants).await;
         }
@@ -227,6 +233,8 @@ impl Nodes {
         if let Some(ranges) = only {
             parts.retain(|part| ranges.contains(&self.node.inbox.number_of(&part.client)));
         }
+        let continuing = self.continuing_ranges(archive).await?;
+        parts.retain(|part| !continuing.contains(&Division::Spread.range_of(part.client.client.as_str())));
         parts.retain(|part| tenants.admits(&part.client.tenant));
         let mut skipped_bridges = Vec::new();
         if parts.iter().any(|part| part.client.client.is_bridge()) {
@@ -248,6 +256,42 @@ impl Nodes {
         }
         self.node.inbox.adopt(&parts).await.map_err(AskError::conflict)?;
         Ok((count, next, skipped_bridges))
+    }
+
+    /// Returns the ranges whose archives on this node have a later state of the sessions in `single`. The single range
+    /// keeps its old data for a minute after the move to eight ranges.
+    async fn continuing_ranges(&self, single: &Archive) -> Result<BTreeSet<u64>, AskError> {
+        let mut ranges = BTreeSet::new();
+        if single.store != SESSIONS || single.range.id != 0 || !is_replaced(single) {
+            return Ok(ranges);
+        }
+        let given = self.archived_move(single).await?;
+        if !given.is_given() {
+            return Ok(ranges);
+        }
+        for new in self.host.archives().await.map_err(failed)? {
+            // Release 0.3.0 did not record whether a recovery had emptied the range.
+            if new.store == SESSIONS
+                && is_replaced(&new)
+                && new.range.recovered_at().is_none()
+                && self.archived_move(&new).await.is_ok_and(|it| given.is_continued_by(&it))
+            {
+                ranges.insert(new.range.id);
+            }
+        }
+        Ok(ranges)
+    }
+
+    async fn archived_move(&self, archive: &Archive) -> Result<ArchivedMove, AskError> {
+        let found = Arc::new(Mutex::new(ArchivedMove::default()));
+        let filled = Arc::clone(&found);
+        let read = self.host.read_archive(archive.replica, move |keys| {
+            *filled.lock() = ArchivedMove::read(keys)?;
+            Ok(())
+        });
+        read.await.map_err(AskError::conflict)?;
+        let progress = *found.lock();
+        Ok(progress)
     }
 
     /// Returns the ranges that may get sessions from an archive of this cluster, because they began without them.
@@ -304,6 +348,11 @@ impl Nodes {
         let why = || format!("this node has no archive {name:?}; `hermod archive list` shows its archives");
         found.ok_or_else(|| AskError::absent(why()))
     }
+}
+
+/// Returns whether another cluster's data has replaced an archive. An import without names takes all such archives.
+fn is_replaced(archive: &Archive) -> bool {
+    archive.successor.is_some_and(|range| range.lineage != archive.range.lineage)
 }
 
 fn failed(error: impl ToString) -> AskError {

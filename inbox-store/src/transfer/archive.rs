@@ -3,6 +3,7 @@
 
 use crate::corrupt;
 use crate::schema::inbox;
+use crate::schema::spreading::{self, Spreading, Stage};
 use crate::transfer::adoption::{self, Part, WillHandling, read_within};
 use base_kv_api::{KvError, KvRead, RangeId, Visit};
 use base_types::{ClientKey, Message};
@@ -50,6 +51,37 @@ impl ArchivedPart {
     }
 }
 
+/// Progress of an archived range in the move of the sessions to several ranges.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct ArchivedMove(Option<Spreading>);
+
+impl ArchivedMove {
+    /// Reads the progress from the keys of an archive.
+    ///
+    /// # Errors
+    /// When the stored keys can't be read.
+    pub fn read(keys: &dyn KvRead) -> Result<Self, KvError> {
+        let stored = keys.get(&spreading::KEY)?.map(spreading::decode).transpose();
+        stored.map(Self).map_err(corrupt("read the progress of an archived range"))
+    }
+
+    /// Returns whether this is a single range that has given its sessions away.
+    #[must_use]
+    pub fn is_given(&self) -> bool {
+        self.0.is_some_and(|single| single.stage.is_given())
+    }
+
+    /// Returns whether this single range has given its sessions away, and the range `new` has got its whole share.
+    #[must_use]
+    pub fn is_continued_by(&self, new: &Self) -> bool {
+        let (Some(single), Some(new)) = (self.0, new.0) else { return false };
+        single.stage.is_given()
+            && (single.attempt, single.creation) == (new.attempt, new.creation)
+            && matches!(new.stage, Stage::Filled | Stage::Serving)
+            && !new.history.has_lost_copies
+    }
+}
+
 /// Parts of an archive that one pass over it reads. Each pass has its own positions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ArchivePass {
@@ -94,4 +126,27 @@ pub fn archived_parts(
         }
     })?;
     failed.map_or(Ok(()), |error| Err(corrupt("read an archived session")(error)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::schema::spreading::History;
+    use base_types::WallMs;
+
+    fn at(stage: Stage, creation: u64, has_lost_copies: bool) -> ArchivedMove {
+        let history = History { recovered_at: None, has_lost_copies };
+        ArchivedMove(Some(Spreading { attempt: 1, stage, progress: 0, told_at: WallMs(1), creation, history }))
+    }
+
+    #[test]
+    fn only_a_new_range_with_all_its_sessions_continues_the_single_one() {
+        let (given, serving) = (at(Stage::Given, 7, false), at(Stage::Serving, 7, false));
+        assert!(given.is_continued_by(&serving) && given.is_continued_by(&at(Stage::Filled, 7, false)));
+        assert!(!at(Stage::Copying, 7, false).is_continued_by(&serving));
+        let (unsealed, emptied) = (at(Stage::Filling, 7, false), at(Stage::Serving, 7, true));
+        for new in [unsealed, emptied, at(Stage::Serving, 8, false), ArchivedMove::default()] {
+            assert!(!given.is_continued_by(&new), "{new:?}");
+        }
+    }
 }
