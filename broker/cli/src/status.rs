@@ -133,10 +133,12 @@ fn render(status: &ClusterStatus) -> String {
         }
     }
     for store in &status.stores {
-        if store.ranges.len() > 1 {
+        // While two clusters meet, a store has the range 0 of each.
+        let is_spread = store.ranges.len() > 1 && store.ranges.iter().any(|range| range.id != 0);
+        if is_spread {
             render_spread(&mut out, store, &nodes);
         }
-        for range in store.ranges.iter().filter(|_| store.ranges.len() == 1) {
+        for range in store.ranges.iter().filter(|_| !is_spread) {
             let state = if range.available { "" } else { "  (unavailable)" };
             line(&mut out, format_args!("{} range {}{state}", store.name, range.range));
             let leader = range.leader.as_ref().filter(|_| range.available);
@@ -304,6 +306,16 @@ mod tests {
                       learners: 04\n  range 9   10.0.0.1:5, ";
         assert!(shown.contains(ranges), "{shown}");
         assert!(shown.contains("  (unavailable)\n"), "{shown}");
+    }
+
+    #[test]
+    fn the_single_ranges_of_two_clusters_are_not_shown_as_two_of_eight() {
+        let mut shown = status(true);
+        let other = shown.stores[0].ranges[0].clone();
+        shown.stores[0].ranges.push(other);
+        let shown = render(&shown);
+        assert!(!shown.contains("ranges serve"), "{shown}");
+        assert_eq!(shown.matches("inbox range 0@").count(), 2, "{shown}");
     }
 
     #[test]
