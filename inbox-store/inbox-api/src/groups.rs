@@ -21,29 +21,44 @@ impl GroupId {
     }
 }
 
-/// List of shared subscriptions. It is usually empty, so it takes only one pointer.
+/// List of shared subscriptions. An empty one, which is the usual case, needs no allocation. The default is empty and
+/// not [recorded](Self::is_recorded).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Groups(Option<Arc<Vec<GroupId>>>);
+pub struct Groups {
+    ids: Option<Arc<Vec<GroupId>>>,
+    is_recorded: bool,
+}
 
 impl Groups {
+    /// Record that no shared subscription has chosen the session.
+    pub const NONE: Self = Self { ids: None, is_recorded: true };
+
     /// Returns a list of one shared subscription.
     #[must_use]
     pub fn of(shared: &SharedFilter) -> Self {
-        Self(Some(Arc::new(vec![GroupId::of(shared)])))
+        Self { ids: Some(Arc::new(vec![GroupId::of(shared)])), is_recorded: true }
+    }
+
+    /// Returns whether it is known which shared subscriptions have chosen the session. Release 0.3.0 can't read such a
+    /// list, even if it is empty.
+    #[inline]
+    #[must_use]
+    pub fn is_recorded(&self) -> bool {
+        self.is_recorded
     }
 
     /// Returns whether the list is empty.
     #[inline]
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.0.is_none()
+        self.ids.is_none()
     }
 
     /// Returns the shared subscriptions in the order in which they were added.
     #[inline]
     #[must_use]
     pub fn ids(&self) -> &[GroupId] {
-        self.0.as_deref().map(Vec::as_slice).unwrap_or_default()
+        self.ids.as_deref().map(Vec::as_slice).unwrap_or_default()
     }
 
     /// Adds the shared subscriptions of another list.
@@ -51,26 +66,34 @@ impl Groups {
         other.ids().iter().for_each(|id| self.push(*id));
     }
 
-    fn push(&mut self, id: GroupId) {
-        Arc::make_mut(self.0.get_or_insert_default()).push(id);
+    /// Removes all shared subscriptions. A recorded list stays recorded.
+    pub fn clear(&mut self) {
+        self.ids = None;
     }
 
-    /// Appends the number of ids and 8 bytes for each. An empty list takes no bytes, so the caller needs a flag.
+    fn push(&mut self, id: GroupId) {
+        Arc::make_mut(self.ids.get_or_insert_default()).push(id);
+        self.is_recorded = true;
+    }
+
+    /// Appends the number of ids and 8 bytes for each. A list that is not recorded takes no bytes, so the caller needs
+    /// a flag.
     pub fn encode_to(&self, out: &mut impl BufMut) {
-        if let Some(ids) = &self.0 {
+        if self.is_recorded {
+            let ids = self.ids();
             put_varint(out, ids.len() as u64);
             ids.iter().for_each(|id| out.put_u64(id.0));
         }
     }
 
-    /// Decodes a list. Reads nothing unless it `is_present`.
+    /// Decodes a list. Reads nothing unless it `is_recorded`.
     ///
     /// # Errors
     /// Fails when the bytes are not an encoded list.
     #[inline]
-    pub fn decode(r: &mut Reader, is_present: bool) -> Result<Self, WireError> {
-        let mut groups = Self::default();
-        if is_present {
+    pub fn decode(r: &mut Reader, is_recorded: bool) -> Result<Self, WireError> {
+        let mut groups = Self { ids: None, is_recorded };
+        if is_recorded {
             for _ in 0..r.varint()? {
                 groups.push(GroupId(r.u64()?));
             }

@@ -223,7 +223,7 @@ pub struct InboxReceiver {
     pub retain: bool,
     /// Identifiers of all subscriptions that matched the message.
     pub subscription_identifiers: Vec<u32>,
-    /// Shared subscriptions that have chosen this session for the message.
+    /// Shared subscriptions that have chosen this session for the message; [`Groups::NONE`] if there are none.
     pub groups: Groups,
 }
 
@@ -337,7 +337,7 @@ impl Insert {
         self.receivers.iter().any(|receiver| !receiver.groups.is_empty())
     }
 
-    /// Clears [`InboxReceiver::groups`] of all receivers.
+    /// Marks [`InboxReceiver::groups`] of all receivers as not recorded.
     pub fn forget_groups(&mut self) {
         self.receivers.iter_mut().for_each(|receiver| receiver.groups = Groups::default());
     }
@@ -396,7 +396,8 @@ pub struct Entry {
     pub retain: bool,
     /// Identifiers of all subscriptions that matched the message.
     pub subscription_identifiers: Vec<u32>,
-    /// See [`InboxReceiver::groups`]. Empty if the message was imported, or queued while a node ran release 0.3.0.
+    /// See [`InboxReceiver::groups`]. Not recorded if the message was imported, or queued while a node ran release
+    /// 0.3.0.
     pub groups: Groups,
 }
 

@@ -234,7 +234,7 @@ fn finish_insert(mut out: Vec<u8>, insert: &Insert, receivers: &[InboxReceiver],
             u8::from(receiver.qos)
                 | if receiver.retain { RECEIVER_RETAIN } else { 0 }
                 | if identifiers.is_empty() { 0 } else { RECEIVER_IDENTIFIERS }
-                | if receiver.groups.is_empty() { 0 } else { RECEIVER_GROUPS }
+                | if receiver.groups.is_recorded() { RECEIVER_GROUPS } else { 0 }
                 | if spares { RECEIVER_SPARES } else { 0 },
         );
         if !identifiers.is_empty() {

@@ -41,7 +41,7 @@ pub(crate) fn decode_key(key: &[u8]) -> Option<(u64, u64)> {
 pub(crate) fn put_receiver(out: &mut impl BufMut, receiver: &InboxReceiver) {
     put_prefixed(out, receiver.client.as_str().as_bytes());
     put_varint(out, receiver.incarnation);
-    let groups = if receiver.groups.is_empty() { 0 } else { GROUPS };
+    let groups = if receiver.groups.is_recorded() { GROUPS } else { 0 };
     out.put_u8(u8::from(receiver.qos) | groups | if receiver.retain { RETAIN } else { 0 });
     put_varint(out, receiver.subscription_identifiers.len() as u64);
     receiver.subscription_identifiers.iter().for_each(|id| put_varint(out, u64::from(*id)));

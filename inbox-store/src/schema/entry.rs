@@ -1,8 +1,8 @@
 //! Entry of the message queue of a persistent session.
 //!
 //! Key: kind (1 byte), session number and number of the message (8 bytes each). Value: one byte with format version and
-//! flags, size of the message, expiry time, subscription identifiers and [`Groups`] if there are any, and then either
-//! the message itself or the [`BodyId`] of a shared one.
+//! flags, size of the message, expiry time, any subscription identifiers, [`Groups`] if they are recorded, and then
+//! either the message itself or the [`BodyId`] of a shared one.
 //!
 //! A message for a single receiver is stored in the entry itself, which takes one key instead of three. If there are
 //! several receivers, each entry refers to the shared message, and takes about 25 bytes with its key.
@@ -65,7 +65,7 @@ pub(crate) fn encode(head: &EntryHead, body: &EntryBody, out: &mut Vec<u8>) {
     for (flag, set) in [
         (RETAIN, head.retain),
         (IDENTIFIERS, !head.subscription_identifiers.is_empty()),
-        (GROUPS, !head.groups.is_empty()),
+        (GROUPS, head.groups.is_recorded()),
         (EXPIRES, head.expires_at.is_some()),
         (INLINE, matches!(body, EntryBody::Inline(_))),
     ] {
@@ -160,7 +160,7 @@ mod tests {
                 qos: QoS::try_from(qos).unwrap(),
                 retain,
                 subscription_identifiers,
-                groups: crate::testing::groups((cost % 3) as usize),
+                groups: if cost % 4 == 3 { Groups::NONE } else { crate::testing::groups((cost % 4) as usize) },
                 cost,
                 expires_at: expires_at.map(WallMs),
             })
@@ -199,7 +199,7 @@ mod tests {
             subscription_identifiers: vec![268_435_455],
             cost: 1 << 20,
             expires_at: Some(WallMs(1 << 42)),
-            groups: Groups::default(),
+            groups: Groups::NONE,
         };
         let mut out = Vec::new();
         encode(&head, &EntryBody::Shared(BodyId { incarnation: 1 << 40, seq: 1 << 40 }), &mut out);

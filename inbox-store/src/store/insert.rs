@@ -260,7 +260,7 @@ fn keep_first_choice(insert: &mut Insert, chosen: Option<ChosenMembers>, first: 
     let is_first = |receiver: &InboxReceiver| first.iter().any(|member| member.incarnation == receiver.incarnation);
     insert.receivers.retain(|receiver| !sessions.contains(&receiver.incarnation) && !is_first(receiver));
     // A newly chosen member stays if it has a subscription of its own, but must not pass the message on.
-    insert.forget_groups();
+    insert.receivers.iter_mut().for_each(|receiver| receiver.groups.clear());
     insert.receivers.extend(first);
     // Without receivers, no range can tell whether the first attempt was complete.
     has_direct || insert.receivers.is_empty()

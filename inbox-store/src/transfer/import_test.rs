@@ -250,6 +250,19 @@ async fn an_imported_will_is_cancelled_if_its_client_connects_before_or_just_aft
 }
 
 #[tokio::test]
+async fn an_empty_list_of_groups_is_recorded_only_if_all_nodes_can_read_it() {
+    for (format, is_recorded) in [(NEWEST_LOG_FORMAT, true), (4, false)] {
+        let (node, _) = Node::restricted(format);
+        let version = node.attach(attach("c", 100)).await;
+        let to = crate::testing::to("c", version.incarnation);
+        let to = inbox_api::InboxReceiver { groups: inbox_api::Groups::NONE, ..to };
+        node.store.insert(crate::testing::insert(b"own", vec![to])).await.unwrap();
+        let queue = node.store.fetch(&inbox("c"), version, 1, 100, 1 << 20).await.unwrap();
+        assert_eq!(queue[0].groups.is_recorded(), is_recorded);
+    }
+}
+
+#[tokio::test]
 async fn the_certificates_of_a_will_are_stored_only_if_all_nodes_can_read_them() {
     let will = PendingWill { owner: "ann".into(), certificates: vec!["leaf".into(), "issuer".into()], ..will(9) };
     let count = |node: &Node| node.store.view(&inbox("c"), 0, 0).unwrap().unwrap().will.unwrap().certificates.len();

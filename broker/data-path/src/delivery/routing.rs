@@ -180,7 +180,7 @@ fn to_receiver(found: InboxMatch, message: &Message, qos: QoS) -> InboxReceiver 
         qos,
         retain,
         subscription_identifiers: Vec::from_iter(options.identifier),
-        groups: Groups::default(),
+        groups: Groups::NONE,
     }
 }
 

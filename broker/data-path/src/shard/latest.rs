@@ -306,7 +306,7 @@ impl Shard {
             qos,
             retain: retained.is_some(),
             subscription_identifiers: conn.identifiers_for(topic, is_own)?,
-            groups: Default::default(),
+            groups: inbox_api::Groups::NONE,
         };
         Some(Insert { tenant: id.tenant, message, receivers: vec![receiver], origin: Origin::None, chain: None })
     }

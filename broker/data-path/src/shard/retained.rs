@@ -442,7 +442,7 @@ impl Shard {
                 qos: options.qos.min(queued_qos(&id.client, &message)),
                 retain: true,
                 subscription_identifiers: options.identifier.into_iter().collect(),
-                groups: Default::default(),
+                groups: inbox_api::Groups::NONE,
             };
             let (tenant, message) = (id.tenant.clone(), as_answer(&message));
             Insert { tenant, message, receivers: vec![receiver], origin: Origin::None, chain: None }

@@ -53,9 +53,9 @@ impl Filters {
 
     /// Returns the shared subscriptions to which a queued message belongs.
     fn groups_of(&self, entry: &Entry) -> Groups {
-        match entry.groups.is_empty() {
-            true => self.group_of(&entry.message.topic).map(Groups::of).unwrap_or_default(),
-            false => entry.groups.clone(),
+        match entry.groups.is_recorded() {
+            true => entry.groups.clone(),
+            false => self.group_of(&entry.message.topic).map(Groups::of).unwrap_or_default(),
         }
     }
 }
@@ -158,5 +158,24 @@ mod tests {
         assert_eq!(filters.group_of(&topic("jobs/1")).map(|group| &*group.group), Some("g"));
         assert_eq!(filters.group_of(&topic("jobs/urgent")), None);
         assert_eq!(filters.group_of(&topic("other")), None);
+    }
+
+    #[test]
+    fn the_group_of_a_message_is_guessed_only_without_a_record() {
+        let filters = Filters::parse(&std::iter::once(Box::from("$share/g/t")).collect());
+        let message = Arc::new(Message {
+            topic: TopicName::new("t").unwrap(),
+            payload: "job".into(),
+            qos: QoS::ExactlyOnce,
+            retain: false,
+            properties: bytes::Bytes::new(),
+            expires_at: None,
+            publisher: None,
+        });
+        for (groups, count) in [(Groups::NONE, 0), (Groups::default(), 1)] {
+            let (message, qos, subscription_identifiers) = (Arc::clone(&message), QoS::ExactlyOnce, Vec::new());
+            let entry = Entry { seq: 1, message, qos, retain: false, subscription_identifiers, groups };
+            assert_eq!(filters.groups_of(&entry).ids().len(), count);
+        }
     }
 }
