@@ -8,7 +8,7 @@ use base_types::{
     ClientId, ClientKey, Message, PacketId, QoS, SubscriptionFilter, SubscriptionOptions, TenantId, TopicName, WallMs,
 };
 use bytes::Bytes;
-use inbox_api::{Entry, FullPolicy, PendingWill, QueueLimits};
+use inbox_api::{Entry, FullPolicy, Groups, PendingWill, QueueLimits};
 use std::io::Read;
 use std::sync::Arc;
 
@@ -54,7 +54,7 @@ pub(crate) fn samples() -> Vec<Record> {
         qos: QoS::ExactlyOnce,
         retain: seq == 5,
         subscription_identifiers: vec![1, 300],
-        groups: Default::default(),
+        groups: if seq == 5 { Groups::NONE } else { Groups::default() },
     };
     let part = SessionPart {
         client: client.clone(),

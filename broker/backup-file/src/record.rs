@@ -10,7 +10,7 @@ use base_types::{
 };
 use bytes::Bytes;
 use bytestring::ByteString;
-use inbox_api::{Entry, FullPolicy, PendingWill, QueueLimits};
+use inbox_api::{Entry, FullPolicy, Groups, PendingWill, QueueLimits};
 use std::sync::Arc;
 use stream_api::Piece;
 
@@ -151,6 +151,8 @@ pub struct StoredWill {
 
 const QOS: u8 = 0b0011;
 const RETAIN: u8 = 0b0100;
+/// Marks a queued message that no shared subscription has chosen. Releases up to 0.3.0 ignore this bit.
+const UNSHARED: u8 = 0b1000;
 
 fn put_text(out: &mut Vec<u8>, text: &str) {
     put_prefixed(out, text.as_bytes());
@@ -287,7 +289,8 @@ impl SessionPart {
         });
         put_list(out, &self.messages, |out, entry| {
             put_varint(out, entry.seq);
-            out.push(u8::from(entry.qos) | if entry.retain { RETAIN } else { 0 });
+            let unshared = if entry.groups == Groups::NONE { UNSHARED } else { 0 };
+            out.push(u8::from(entry.qos) | unshared | if entry.retain { RETAIN } else { 0 });
             put_list(out, &entry.subscription_identifiers, |out, id| put_varint(out, u64::from(*id)));
             put_message(out, &entry.message);
         });
@@ -307,7 +310,7 @@ impl SessionPart {
                     retain: flags & RETAIN != 0,
                     subscription_identifiers: list(r, |r| number(r, "a subscription identifier"))?,
                     message: Arc::new(Message::decode(r.prefixed()?)?),
-                    groups: Default::default(),
+                    groups: if flags & UNSHARED == 0 { Groups::default() } else { Groups::NONE },
                 })
             })?,
         })

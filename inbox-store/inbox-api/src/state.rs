@@ -396,8 +396,8 @@ pub struct Entry {
     pub retain: bool,
     /// Identifiers of all subscriptions that matched the message.
     pub subscription_identifiers: Vec<u32>,
-    /// See [`InboxReceiver::groups`]. Not recorded if the message was imported, or queued while a node ran release
-    /// 0.3.0.
+    /// See [`InboxReceiver::groups`]. Not recorded if the message comes from another broker, or was queued while a
+    /// node ran release 0.3.0. A backup keeps only [`Groups::NONE`].
     pub groups: Groups,
 }
 

@@ -141,6 +141,11 @@ impl Part {
                 Some(Cow::Owned(Self::Inbox(Box::new(inbox))))
             }
             Self::Will { handling, .. } if *handling != WillHandling::Schedule => None,
+            Self::Entries(entries) if entries.iter().any(|(_, head, _)| head.groups.is_recorded()) => {
+                let mut entries = entries.clone();
+                entries.iter_mut().for_each(|(_, head, _)| head.groups = inbox_api::Groups::default());
+                Some(Cow::Owned(Self::Entries(entries)))
+            }
             _ => Some(Cow::Borrowed(self)),
         }
     }
@@ -431,8 +436,7 @@ fn read_entries(keys: &dyn KvRead, range: Range<&[u8]>) -> Result<Vec<(u64, Entr
                 .ok_or_else(|| KvError { doing: "read a queued message", cause: "it is missing on disk".into() })?,
         };
         bytes += message.len();
-        // The importing cluster may run release 0.3.0.
-        part.push((seq, EntryHead { groups: Default::default(), ..head }, message));
+        part.push((seq, head, message));
         if bytes >= PART_BYTES {
             break;
         }

@@ -143,7 +143,7 @@ fn exported(place: &[u8], number: u64, part: Part) -> Result<Exported, WireError
                     qos: head.qos,
                     retain: head.retain,
                     subscription_identifiers: head.subscription_identifiers,
-                    groups: Default::default(),
+                    groups: head.groups,
                 })
             };
             ImportedSession { messages: entries.into_iter().map(entry).collect::<Result<_, _>>()?, ..of(client()?) }

@@ -197,14 +197,14 @@ impl SessionRange {
 /// Splits queued messages into parts of limited size.
 pub(super) fn entries(messages: &[Entry]) -> Vec<Part> {
     let (mut parts, mut part, mut bytes) = (Vec::new(), Vec::new(), 0);
-    for Entry { seq, message, qos, retain, subscription_identifiers, .. } in messages {
+    for Entry { seq, message, qos, retain, subscription_identifiers, groups } in messages {
         let head = EntryHead {
             qos: *qos,
             retain: *retain,
             subscription_identifiers: subscription_identifiers.clone(),
             cost: message.cost() as u64,
             expires_at: message.expires_at,
-            groups: Default::default(),
+            groups: groups.clone(),
         };
         let mut body = BytesMut::with_capacity(message.encoded_len_max());
         message.encode_to(&mut body);

@@ -263,6 +263,24 @@ async fn an_empty_list_of_groups_is_recorded_only_if_all_nodes_can_read_it() {
 }
 
 #[tokio::test]
+async fn the_groups_of_a_message_are_imported_only_if_all_nodes_can_read_them() {
+    for (format, is_recorded) in [(NEWEST_LOG_FORMAT, true), (4, false)] {
+        let ((node, _), mut session) = (Node::restricted(format), session());
+        session.messages[0].groups = inbox_api::Groups::NONE;
+        node.store.import(session).await.unwrap();
+        let mut recorded = Vec::new();
+        let mut note = |part: Exported| {
+            if let Exported::Session(part) = part {
+                recorded.extend(part.messages.iter().map(|entry| entry.groups.is_recorded()));
+            }
+            Visit::More
+        };
+        node.store.snapshot(RangeChoice::All, &mut |sessions| sessions.each(false, &mut note)).unwrap();
+        assert_eq!(recorded, [is_recorded, false, false, false]);
+    }
+}
+
+#[tokio::test]
 async fn the_certificates_of_a_will_are_stored_only_if_all_nodes_can_read_them() {
     let will = PendingWill { owner: "ann".into(), certificates: vec!["leaf".into(), "issuer".into()], ..will(9) };
     let count = |node: &Node| node.store.view(&inbox("c"), 0, 0).unwrap().unwrap().will.unwrap().certificates.len();

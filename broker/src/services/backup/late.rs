@@ -120,7 +120,7 @@ impl Session {
             qos,
             retain: false,
             subscription_identifiers: Vec::new(),
-            groups: Default::default(),
+            groups: inbox_api::Groups::NONE,
         };
         let entry = self.missing.entry(message.topic.as_str().to_owned()).or_insert_with(new);
         entry.qos = entry.qos.max(qos);

@@ -1,9 +1,9 @@
 //! Decides which queued messages of a persistent session go to other members of its shared subscriptions: when the
 //! session ends (MQTT 5.0 §4.8.2), or its client may not receive them.
 //!
-//! A queue entry records the shared subscriptions that chose its session, unless it was imported or dates from release
-//! 0.3.0. Without a record, a message counts as one of a shared subscription if its topic matches the filter of that
-//! subscription, and no normal subscription of the session.
+//! A queue entry records the shared subscriptions that chose its session, see [`Entry::groups`]. Without a record, a
+//! message counts as one of a shared subscription if its topic matches the filter of that subscription, and no normal
+//! subscription of the session.
 
 use crate::delivery::node::Node;
 use crate::delivery::routing::denials::{Denials, with_denial};
