@@ -167,10 +167,14 @@ pub(crate) async fn start(
             capacity::run(membership.cluster.clone(), Arc::clone(&ready), stop.clone()),
         );
         let own = Arc::clone(&ready);
+        let own_alarms = move || {
+            let own = Arc::clone(&own);
+            async move { own.examine(Ready::alarms).await }
+        };
         base_task::service(
             "alarms",
             &stop,
-            cluster::report_alarms(Arc::clone(&membership.status), move || own.alarms(), stop.clone()),
+            cluster::report_alarms(Arc::clone(&membership.status), own_alarms, stop.clone()),
         );
     }
     let (host, joined) = (&stores.host, membership.as_ref());

@@ -61,11 +61,14 @@ fn publish(cluster: &Cluster, alarms: &[Alarm]) -> Result<(), FactError> {
 }
 
 /// Reports by gossip the alarms of this node, and the nodes that it can't call, until `stop` is cancelled.
-pub(crate) async fn report(status: Arc<Status>, own_alarms: impl Fn() -> Vec<Alarm>, stop: CancellationToken) {
+pub(crate) async fn report<F>(status: Arc<Status>, own_alarms: impl Fn() -> F, stop: CancellationToken)
+where
+    F: Future<Output = Vec<Alarm>>,
+{
     let (mut reported, mut unreached) = (Vec::new(), Vec::new());
     while tokio::time::timeout(LOOK_EVERY, stop.cancelled()).await.is_err() {
         status.share_unreached(&mut unreached);
-        let alarms = own_alarms();
+        let alarms = own_alarms().await;
         status.give_up_predecessors(alarms.iter().any(|alarm| alarm.condition() == Condition::WaitsForVotes));
         let alarms = shared(alarms);
         if alarms == reported {

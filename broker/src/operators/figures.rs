@@ -114,7 +114,7 @@ impl Nodes {
             self.node.trace.end_old(self.node.clock.now());
             let now = self.node.calendar.wall();
             self.note_alarms_of_others(now.0);
-            let findings = self.ready.problems(self.ready.alarms());
+            let findings = self.ready.examine(|ready| ready.problems(ready.alarms())).await;
             let events = report(&mut self.alarms.lock(), &findings, now.0);
             for (kind, text) in events {
                 self.node.events.record_node(now, kind, text);

@@ -72,6 +72,20 @@ impl Ready {
         }
     }
 
+    /// Calls `look` for a task that watches the alarms. In a cluster, it examines all replicas, so it runs on another
+    /// thread: on a busy machine, it would delay the heartbeats of the Raft groups until their leaders step down.
+    pub(crate) async fn examine(self: &Arc<Self>, look: fn(&Self) -> Vec<Alarm>) -> Vec<Alarm> {
+        if self.status.is_none() {
+            return look(self);
+        }
+        let ready = Arc::clone(self);
+        match base_task::critical("alarms").spawn_blocking(move || look(&ready)).await {
+            Ok(alarms) => alarms,
+            // The panic has failed the node, or the runtime is shutting down.
+            Err(_) => self.failures(&self.host.stats()),
+        }
+    }
+
     /// Returns the ranges of the sessions that this node can't use now, each with its number and the reason. `stats`
     /// are those of the replicas on this node.
     fn silent_ranges(&self, stats: &HostStats) -> Vec<(u64, String)> {
