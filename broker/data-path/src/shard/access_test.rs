@@ -429,7 +429,8 @@ async fn a_denied_job_is_passed_on_once_if_the_reply_to_the_insert_is_lost() {
     let (_denied, mut allowed) = pass_job_with_fate(&cluster, Fate::Done).await;
     assert_eq!(allowed.payload().await, "urgent");
     until("the job has left both queues", || cluster.members[0].node.inbox.stats().queued_messages == 0).await;
-    allowed.publish(publish("end", "end", QoS::AtLeastOnce, 1)).await;
+    let mut publisher = cluster.connect(0, login(BOSS, clean(Version::V5, "publisher"))).await;
+    publisher.publish(publish("end", "end", QoS::AtLeastOnce, 1)).await;
     assert_eq!(allowed.payload().await, "end");
 }
 
@@ -460,6 +461,25 @@ async fn a_member_that_reconnects_with_new_rules_does_not_get_a_job_that_is_on_i
     until("the job has left both queues", || node.inbox.stats().queued_messages == 0).await;
     publisher.publish(publish("end", "end", QoS::AtLeastOnce, 2)).await;
     assert_eq!(allowed.payload().await, "end");
+}
+
+#[tokio::test]
+async fn a_denied_job_reaches_a_clean_member_once_whether_its_removal_or_the_reply_is_lost() {
+    for fate in [Fate::Done, Fate::Lost] {
+        let cluster = start_with_tokens(1, Division::Whole).await;
+        let Member { node, to_inboxes, .. } = &cluster.members[0];
+        join_and_leave(&cluster, DENIED_A_JOB, "a", "$share/group/jobs/#", QoS::AtLeastOnce).await;
+        let mut allowed = cluster.connect(0, login(BOSS, clean(Version::V5, "b"))).await;
+        allowed.publish(publish("jobs/x", "urgent", QoS::AtLeastOnce, 1)).await;
+        allowed.subscribe_all(["$share/group/jobs/#", "end"], QoS::AtLeastOnce).await;
+        to_inboxes.doom("urgent", fate);
+        let _denied = cluster.connect(0, login(DENIED_A_JOB, persistent(Version::V5, "a"))).await;
+        assert_eq!(allowed.payload().await, "urgent");
+        until("the job has left its queue", || node.inbox.stats().queued_messages == 0).await;
+        let mut publisher = cluster.connect(0, login(BOSS, clean(Version::V5, "publisher"))).await;
+        publisher.publish(publish("end", "end", QoS::AtLeastOnce, 1)).await;
+        assert_eq!(allowed.payload().await, "end");
+    }
 }
 
 #[tokio::test]

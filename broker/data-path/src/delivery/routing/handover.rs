@@ -5,7 +5,7 @@ use crate::delivery::node::Node;
 use crate::delivery::routing::Picked;
 use crate::delivery::routing::denials::Denials;
 use crate::records::counters;
-use base_types::{Message, SharedFilter, TenantId};
+use base_types::{Message, QoS, SharedFilter, TenantId};
 use inbox_api::{InboxError, InboxFuture, Insert, InsertOutcome, Origin};
 use std::sync::Arc;
 
@@ -63,12 +63,16 @@ impl Handover {
         let mut retries = 0..TRIES;
         loop {
             let Attempt { inserted, direct } = attempt;
-            let outcomes = inserted.await.inspect_err(|error| {
-                // The message may have left its queue, and then the retry finds nothing to deliver.
-                if *error == InboxError::Unknown && direct.is_some() {
+            let outcomes = match inserted.await {
+                // The message may have left its queue, and then a retry finds nothing to deliver. Below QoS 2, a
+                // duplicate is better than a loss.
+                Err(InboxError::Unknown) if direct.is_some() && self.message.qos < QoS::ExactlyOnce => Vec::new(),
+                Err(InboxError::Unknown) if direct.is_some() => {
                     node.metrics.node().dropped.inc(counters::UNAVAILABLE);
+                    return Err(InboxError::Unknown);
                 }
-            })?;
+                outcomes => outcomes?,
+            };
             match outcomes.first() {
                 None => return Ok(node.deliver_to_member(direct, &self.tenant, &self.group, &self.message, &[])),
                 Some(InsertOutcome::NoInbox) => node.inbox.linearize().await.map_err(|_| InboxError::Unknown)?,

@@ -107,12 +107,15 @@ impl Member {
         let count = groups.ids().len();
         let (mut passing, mut lost) = (Passing::new(entry.seq), count.max(1) as u64);
         let has_ended = matches!(self.giver, Giver::Ended(_));
-        if (has_ended && entry.qos == QoS::AtMostOnce) || message.is_expired(node.clock.wall()) {
-            return (passing, lost);
-        }
-        // A message with QoS 2 that may have been sent must not go to another client [MQTT-4.8.2-5].
-        let may_be_sent = entry.qos == QoS::ExactlyOnce && entry.seq < sent_upto;
-        let candidates = if may_be_sent { Candidates::Nobody } else { candidates };
+        let candidates = match entry.qos {
+            _ if message.is_expired(node.clock.wall()) => return (passing, lost),
+            QoS::AtMostOnce if has_ended => return (passing, lost),
+            // A message with QoS 2 that may have been sent must not go to another client [MQTT-4.8.2-5]. But the last
+            // connection of an ended session may have stored a receiver in another range instead of sending it.
+            QoS::ExactlyOnce if entry.seq < sent_upto && has_ended && node.inbox.is_spread() => Candidates::Nobody,
+            QoS::ExactlyOnce if entry.seq < sent_upto => return (passing, lost),
+            _ => candidates,
+        };
         // A single shared subscription takes the message itself, which is copy 0.
         for (copy, id) in (u16::from(count > 1)..=u16::MAX).zip(groups.ids()) {
             let Some(group) = node.find_group(tenant, *id, message) else { continue };
