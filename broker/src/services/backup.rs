@@ -269,7 +269,8 @@ impl Source {
             Ok(true) => return,
             Ok(false) if self.without_quorum => "a node could not read its replicas of the sessions".to_owned(),
             Ok(false) => "too many retained messages change at the same time, a range of the sessions has no leader, \
-                          or ended sessions are passing on messages of shared subscriptions; try again later"
+                          or ended sessions are passing on messages of shared subscriptions; try again later, or \
+                          save what is there with `--without-quorum`"
                 .to_owned(),
             Err(KvError { cause, .. }) => cause,
         };
