@@ -338,5 +338,10 @@ async fn a_node_accepts_no_replica_of_another_cluster_although_it_lacks_that_ran
     let added = cluster.execute(0, with_learner(1)(&cluster.view(0)).unwrap()).await;
     assert!(matches!(added, Err(ExecuteError::Node { .. })), "{added:?}");
     assert_eq!(cluster.node(1).replicas("inbox").len(), 1);
+
+    cluster.node(0).register(single, Box::new(Journal)).unwrap();
+    let added = cluster.execute(1, with_learner(0)(&cluster.node(1).replicas("inbox")[0]).unwrap()).await;
+    assert!(matches!(added, Err(ExecuteError::Node { .. })), "{added:?}");
+    assert_eq!(cluster.node(0).replicas("inbox").len(), 1);
     cluster.shutdown().await;
 }

@@ -477,13 +477,14 @@ impl Inner {
         reopened
     }
 
-    /// Returns whether this node has replicas of a store, but none in the cluster that `range` belongs to.
+    /// Returns whether this node has replicas of a store, but none in the cluster that `range` belongs to. For range 0,
+    /// those of the other stores count too, so that a stray replica can't keep this node out of its own cluster.
     pub(super) fn is_in_other_cluster(&self, store: &str, range: RangeId) -> bool {
         let replicas: Vec<Arc<Replica>> = self.replicas.read().values().cloned().collect();
         // A replica without a membership belongs to no cluster yet.
-        let joined: Vec<_> =
-            replicas.iter().filter(|it| it.store == store && it.membership().log_id().is_some()).collect();
-        !joined.is_empty() && !joined.iter().any(|replica| replica.range.shares_cluster_with(range))
+        let joined: Vec<_> = replicas.iter().filter(|it| it.membership().log_id().is_some()).collect();
+        joined.iter().any(|it| it.store == store)
+            && !joined.iter().any(|it| (it.store == store || range.id == 0) && it.range.shares_cluster_with(range))
     }
 
     /// Returns whether this node has recently left the cluster that `range` belongs to, to join another cluster.

@@ -388,8 +388,7 @@ impl Inner {
                 return Err(Refusal::OtherRange(replica.range));
             }
         }
-        // Range 0 is exempt, so that a stray replica of another cluster can't keep this node out of its own.
-        if address.range.id != 0 && self.is_in_other_cluster(store, address.range) {
+        if self.is_in_other_cluster(store, address.range) {
             return Err(failed("this node belongs to another cluster"));
         }
         let broken = self
