@@ -7,8 +7,8 @@ use hermod_tests::wire::{self, AckKind, Connect, Incoming, Level};
 use hermod_tests::{Client, Message, Node, NodeSetup, free_port, wait_until};
 use rustix::process::Signal;
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::Write;
-use std::net::SocketAddr;
+use std::io::{Read, Write};
+use std::net::{SocketAddr, TcpStream};
 use std::process::Stdio;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -741,6 +741,45 @@ fn bridges_and_deleted_tenants_are_restored() -> io::Result<()> {
     let text = run(&new, &["restore", &path("all"), "--only", "bridges"])?;
     assert!(text.contains("1 bridge") && text.contains("the bridge \"up\" will connect"), "{text}");
     assert!(new.ask("GET /api/v1/bridges", &[], "")?.1.contains(&remote.mqtt().to_string()));
+    Ok(())
+}
+
+#[test]
+fn a_restored_member_passes_its_messages_to_the_shared_subscriptions_that_chose_it() -> io::Result<()> {
+    const FILTERS: [&str; 2] = ["$share/g/jobs", "$share/h/jobs"];
+    let (scratch, old) = (TempDir::new()?, Node::start_default()?);
+    let mut member = persistent(old.mqtt(), "member")?;
+    for filter in FILTERS {
+        member.subscribe(filter, 1)?;
+    }
+    member.disconnect()?;
+    guest(old.mqtt())?.publish("jobs", "job", 1, false)?;
+
+    // Release 0.3.0 asks for no format, and reads only format 1.
+    let token = fs::read_to_string(old.data_dir().join("api-token"))?;
+    let headers = format!("Host: localhost\r\nConnection: close\r\nAuthorization: Bearer {}", token.trim());
+    let (mut stream, mut response) = (TcpStream::connect(old.http())?, Vec::new());
+    stream.set_read_timeout(Some(LIMIT))?;
+    stream.write_all(format!("GET /api/v1/backup HTTP/1.1\r\n{headers}\r\n\r\n").as_bytes())?;
+    stream.read_to_end(&mut response)?;
+    let response = String::from_utf8_lossy(&response);
+    assert!(response.contains("hermod backup 1\n"), "{response}");
+
+    for (name, options) in [("whole", &[][..]), ("tenant", &["--tenant", "default"][..])] {
+        let (file, new) = (scratch.path().join(name).display().to_string(), Node::start_default()?);
+        run(&old, &[&["backup", "create", file.as_str()][..], options].concat())?;
+        run(&new, &[&["restore", file.as_str()][..], options].concat())?;
+        let mut workers = Vec::new();
+        for (client_id, filter) in ["g", "h"].into_iter().zip(FILTERS) {
+            let mut worker = persistent(new.mqtt(), client_id)?;
+            worker.subscribe(filter, 1)?;
+            workers.push(worker);
+        }
+        Client::connect(new.mqtt(), &Connect::clean(Level::V5, "member"))?.disconnect()?;
+        for worker in &mut workers {
+            assert_eq!(worker.message()?.payload, "job", "{name}");
+        }
+    }
     Ok(())
 }
 

@@ -118,6 +118,32 @@ fn a_backup_is_read_as_it_was_written() {
 }
 
 #[test]
+fn only_format_2_has_the_shared_subscriptions_that_have_chosen_a_message() {
+    let mut groups = Groups::default();
+    for text in ["$share/g/a/#", "$oshare/h/a/b"] {
+        let SubscriptionFilter::Shared(shared) = SubscriptionFilter::parse(&text.into()).unwrap() else { panic!() };
+        groups.append(&Groups::of(&shared));
+    }
+    let mut chosen = samples();
+    let Record::Session(part) = &mut chosen[4] else { panic!("the samples have changed") };
+    part.messages[0].groups = groups;
+    assert_eq!(file(&chosen), file(&samples()));
+
+    let mut extended = Vec::new();
+    let mut writer = Writer::begin(&mut extended, &Head { is_extended: true, ..head() }).unwrap();
+    chosen.iter().for_each(|record| writer.add(record).unwrap());
+    writer.finish().unwrap();
+    assert_eq!(read(&extended).unwrap().1, chosen);
+
+    // Release 0.3.0 refuses kind 6. It reads the other sessions from nodes of later releases during an upgrade.
+    for (record, kind) in [(&chosen[4], 6), (&chosen[5], 1)] {
+        let mut encoded = Vec::new();
+        record.encode_to(&mut encoded);
+        assert_eq!(encoded[0], kind);
+    }
+}
+
+#[test]
 fn a_file_that_ends_early_or_late_is_refused_wherever_it_ends() {
     let whole = file(&samples());
     for length in 0..whole.len() {

@@ -20,6 +20,8 @@ const WILL: u8 = 2;
 const RETAINED: u8 = 3;
 const SETTING: u8 = 4;
 const STREAM: u8 = 5;
+/// Like [`SESSION`], but messages may have [`SHARED`], which releases up to 0.3.0 would misread. Needs format 2.
+const SESSION_WITH_GROUPS: u8 = 6;
 
 /// Part of the data of a cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -153,6 +155,8 @@ const QOS: u8 = 0b0011;
 const RETAIN: u8 = 0b0100;
 /// Marks a queued message that no shared subscription has chosen. Releases up to 0.3.0 ignore this bit.
 const UNSHARED: u8 = 0b1000;
+/// Marks a queued message whose flags are followed by the shared subscriptions that have chosen it.
+const SHARED: u8 = 0b1_0000;
 
 fn put_text(out: &mut Vec<u8>, text: &str) {
     put_prefixed(out, text.as_bytes());
@@ -201,11 +205,18 @@ fn client(r: &mut Reader) -> Result<ClientKey, WireError> {
 impl Record {
     /// Appends the encoded record.
     pub fn encode_to(&self, out: &mut Vec<u8>) {
+        self.encode(out, true);
+    }
+
+    /// Appends the encoded record. Without `with_groups`, omits which shared subscriptions have chosen its messages,
+    /// because format 1 has no room for them.
+    pub fn encode(&self, out: &mut Vec<u8>, with_groups: bool) {
         let mut fields = Vec::new();
         let kind = match self {
             Self::Session(part) => {
-                part.encode_to(&mut fields);
-                SESSION
+                let with_groups = with_groups && part.messages.iter().any(|entry| !entry.groups.is_empty());
+                part.encode_to(&mut fields, with_groups);
+                if with_groups { SESSION_WITH_GROUPS } else { SESSION }
             }
             Self::Will { client, number, connection, will } => {
                 put_client(&mut fields, client);
@@ -247,7 +258,7 @@ impl Record {
         let (kind, fields) = (r.u8()?, r.prefixed()?);
         let mut r = Reader::new(fields);
         let record = match kind {
-            SESSION => Self::Session(Box::new(SessionPart::decode(&mut r)?)),
+            SESSION | SESSION_WITH_GROUPS => Self::Session(Box::new(SessionPart::decode(&mut r)?)),
             WILL => Self::Will {
                 client: client(&mut r)?,
                 number: r.varint()?,
@@ -278,7 +289,7 @@ impl Record {
 }
 
 impl SessionPart {
-    fn encode_to(&self, out: &mut Vec<u8>) {
+    fn encode_to(&self, out: &mut Vec<u8>, with_groups: bool) {
         put_client(out, &self.client);
         put_varint(out, self.number);
         out.push(u8::from(self.state.is_some()));
@@ -290,7 +301,11 @@ impl SessionPart {
         put_list(out, &self.messages, |out, entry| {
             put_varint(out, entry.seq);
             let unshared = if entry.groups == Groups::NONE { UNSHARED } else { 0 };
-            out.push(u8::from(entry.qos) | unshared | if entry.retain { RETAIN } else { 0 });
+            let shared = if with_groups && !entry.groups.is_empty() { SHARED } else { 0 };
+            out.push(u8::from(entry.qos) | unshared | shared | if entry.retain { RETAIN } else { 0 });
+            if shared != 0 {
+                entry.groups.encode_to(out);
+            }
             put_list(out, &entry.subscription_identifiers, |out, id| put_varint(out, u64::from(*id)));
             put_message(out, &entry.message);
         });
@@ -304,13 +319,14 @@ impl SessionPart {
             subscriptions: list(r, |r| Ok((SubscriptionFilter::decode(r)?, SubscriptionOptions::decode(r)?)))?,
             messages: list(r, |r| {
                 let (seq, flags) = (r.varint()?, r.u8()?);
+                let groups = if flags & UNSHARED == 0 { Groups::decode(r, flags & SHARED != 0)? } else { Groups::NONE };
                 Ok(Entry {
                     seq,
                     qos: QoS::try_from(flags & QOS)?,
                     retain: flags & RETAIN != 0,
                     subscription_identifiers: list(r, |r| number(r, "a subscription identifier"))?,
                     message: Arc::new(Message::decode(r.prefixed()?)?),
-                    groups: if flags & UNSHARED == 0 { Groups::default() } else { Groups::NONE },
+                    groups,
                 })
             })?,
         })

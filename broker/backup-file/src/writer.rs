@@ -19,6 +19,8 @@ pub struct Writer<W> {
     /// Current block, which begins with room for its kind, length and checksum.
     block: Vec<u8>,
     totals: Totals,
+    /// See [`Head::is_extended`].
+    is_extended: bool,
 }
 
 impl<W: Write> Writer<W> {
@@ -29,17 +31,17 @@ impl<W: Write> Writer<W> {
     pub fn begin(out: W, head: &Head) -> io::Result<Self> {
         let mut blocks = Blocks::new(out);
         blocks.begin(head)?;
-        Ok(Self { blocks, block: vec![0; BLOCK_HEAD], totals: Totals::default() })
+        Ok(Self { blocks, block: vec![0; BLOCK_HEAD], totals: Totals::default(), is_extended: head.is_extended })
     }
 
-    /// Adds a record.
+    /// Adds a record. Format 1 omits which shared subscriptions have chosen its messages.
     ///
     /// # Errors
     /// When the block can't be written.
     pub fn add(&mut self, record: &Record) -> io::Result<()> {
         self.totals.add(record);
         let begin = self.block.len();
-        record.encode_to(&mut self.block);
+        record.encode(&mut self.block, self.is_extended);
         let length = self.block.len();
         if length >= BLOCK_TO || length >= BLOCK_FROM && ends_block(&self.block[begin..]) {
             self.blocks.put(RECORDS, &mut self.block)?;

@@ -320,7 +320,7 @@ impl Source {
                     is_written = true;
                     begin.take().into_iter().for_each(|begin| _ = begin.send(()));
                     let head = settings.describe(self.head(id.clone(), at_millis, unconfirmed.clone()));
-                    let mut writer = Writer::begin(Blocks::to(parts), &head).map_err(failed)?;
+                    let mut writer = self.begin_file(parts, &head, sessions, &elsewhere)?;
                     self.write(&mut writer, &settings, retained, sessions, &elsewhere, late)?;
                     writer.finish().map(drop).map_err(failed)
                 })
@@ -349,6 +349,22 @@ impl Source {
     fn settings(&self) -> Result<Settings<'_>, KvError> {
         let all = Settings::read(self.store.view(), self.membership.as_deref(), self.without_quorum).map_err(failed)?;
         Ok(if self.may_extend { all } else { all.into_format_1() })
+    }
+
+    /// Writes the head. Chooses format 2 if queued messages may name shared subscriptions, and the receiver reads it.
+    fn begin_file<'a>(
+        &self,
+        parts: &'a mpsc::Sender<io::Result<Bytes>>,
+        head: &Head,
+        sessions: &SessionSnapshot<'_>,
+        elsewhere: &Elsewhere,
+    ) -> Result<Writer<Blocks<'a>>, KvError> {
+        // Sessions from other nodes arrive after the head. They name no shared subscriptions until every node has
+        // sealed its data directory against release 0.3.0.
+        let is_recording = self.host.log_format().sealed() >= metadata_store::LOG_FORMAT;
+        let is_extended = head.is_extended
+            || self.may_extend && is_recording && (!elsewhere.is_empty() || sessions.has_chosen_sessions()?);
+        Writer::begin(Blocks::to(parts), &Head { is_extended, ..head.clone() }).map_err(failed)
     }
 
     /// Writes the settings, the retained messages, the sessions and the bridges, in this order.

@@ -397,7 +397,7 @@ pub struct Entry {
     /// Identifiers of all subscriptions that matched the message.
     pub subscription_identifiers: Vec<u32>,
     /// See [`InboxReceiver::groups`]. Not recorded if the message comes from another broker, or was queued while a
-    /// node ran release 0.3.0. A backup keeps only [`Groups::NONE`].
+    /// node ran release 0.3.0. A backup in format 1 keeps only [`Groups::NONE`].
     pub groups: Groups,
 }
 

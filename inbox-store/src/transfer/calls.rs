@@ -1,7 +1,7 @@
 //! Calls of the store that read all sessions at one moment, or add sessions and wills from elsewhere.
 
 use crate::range::{DueWill, SessionRange};
-use crate::schema::{KeyKind, ended};
+use crate::schema::{KeyKind, ended, inbox};
 use crate::state;
 use crate::store::InboxStore;
 use crate::streams::transfer;
@@ -58,6 +58,20 @@ impl SessionSnapshot<'_> {
             Ok(())
         })?;
         Ok(found || others.has_left_messages()?)
+    }
+
+    /// Returns whether a shared subscription has ever chosen one of the sessions for a message. Reads no queues.
+    ///
+    /// # Errors
+    /// When the stored keys can't be read.
+    pub fn has_chosen_sessions(&self) -> Result<bool, KvError> {
+        let Some((_, keys, others)) = self.first else { return Ok(false) };
+        let (inbox_keys, mut found) = (KeyKind::Inbox.all(), false);
+        state::each(keys, inbox_keys.start.to_vec()..inbox_keys.end.to_vec(), |_, value| {
+            found = found || inbox::decode(Bytes::copy_from_slice(value))?.was_chosen;
+            Ok(())
+        })?;
+        Ok(found || others.has_chosen_sessions()?)
     }
 
     /// Passes all sessions to `each` in parts, until it returns [`Visit::Enough`]. The parts of a session follow one

@@ -281,6 +281,22 @@ async fn the_groups_of_a_message_are_imported_only_if_all_nodes_can_read_them() 
 }
 
 #[tokio::test]
+async fn a_snapshot_knows_whether_a_shared_subscription_has_chosen_a_session() {
+    for (groups, expected) in [(inbox_api::Groups::NONE, false), (crate::testing::groups(2), true)] {
+        let ((node, _), mut session) = (Node::restricted(NEWEST_LOG_FORMAT), session());
+        session.messages[0].groups = groups;
+        node.store.import(session).await.unwrap();
+        let mut found = None;
+        let read = node.store.snapshot(RangeChoice::All, &mut |sessions| {
+            found = Some(sessions.has_chosen_sessions()?);
+            Ok(())
+        });
+        read.unwrap();
+        assert_eq!(found, Some(expected));
+    }
+}
+
+#[tokio::test]
 async fn the_certificates_of_a_will_are_stored_only_if_all_nodes_can_read_them() {
     let will = PendingWill { owner: "ann".into(), certificates: vec!["leaf".into(), "issuer".into()], ..will(9) };
     let count = |node: &Node| node.store.view(&inbox("c"), 0, 0).unwrap().unwrap().will.unwrap().certificates.len();

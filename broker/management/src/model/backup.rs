@@ -31,8 +31,8 @@ pub struct BackupOptions {
     pub streams: Option<bool>,
     /// Whether to read the reachable replicas without quorum. Such a backup may be stale or incomplete.
     pub without_quorum: Option<bool>,
-    /// Newest file format that the caller can read; 1 by default. Bridges, the cluster ACL, balancer settings and
-    /// deleted tenants need format 2.
+    /// Newest file format that the caller can read; 1 by default. Bridges, the cluster ACL, balancer settings, deleted
+    /// tenants and the shared subscriptions of queued messages need format 2.
     pub format: Option<u32>,
 }
 

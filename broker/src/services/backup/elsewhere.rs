@@ -192,6 +192,11 @@ impl Elsewhere {
         Self { backup, membership, nodes, _keeper: Some(keeper.drop_guard()) }
     }
 
+    /// Returns whether no other node reads sessions for the backup.
+    pub(super) fn is_empty(&self) -> bool {
+        self.nodes.is_empty()
+    }
+
     /// Returns whether the ranges here and on the other nodes are all of `count` ranges, and none is there twice.
     pub(super) fn completes(&self, here: Vec<usize>, count: usize) -> bool {
         let mut all = here;

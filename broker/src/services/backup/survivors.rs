@@ -5,10 +5,10 @@
 
 use super::elsewhere::Elsewhere;
 use super::late::Late;
-use super::{Backups, Blocks, Source, failed, random_number};
+use super::{Backups, Source, failed, random_number};
 use crate::metadata::STORE;
 use crate::services::peers;
-use backup_file::{Head, Writer};
+use backup_file::Head;
 use base_kv::Host;
 use base_kv_api::KvError;
 use base_kv_api::balance::ReplicaView;
@@ -172,7 +172,7 @@ impl Source {
             node.retain.snapshot(&mut |retained| {
                 is_written = true;
                 begin.take().into_iter().for_each(|begin| _ = begin.send(()));
-                let mut writer = Writer::begin(Blocks::to(parts), &head).map_err(failed)?;
+                let mut writer = self.begin_file(parts, &head, sessions, &elsewhere)?;
                 self.write(&mut writer, &settings, retained, sessions, &elsewhere, Late::default())?;
                 writer.finish().map(drop).map_err(failed)
             })

@@ -86,14 +86,18 @@ impl RestoreArgs {
         };
         // Whether the blocks can be sent without looking at their records.
         let mut is_copied = false;
+        let mut is_node_too_old = false;
         let (_, mut all) = read_all(&self.file, "restored", |block| {
             match block {
                 Block::Head(head) => {
                     is_copied = self.is_whole() && !head.is_extended && !self.no_bridges;
-                    run = begin(&node, &self.wanted(&node, head)?)?;
+                    is_node_too_old = head.is_extended && !reads_format_2(&node)?;
+                    run = begin(&node, &self.wanted(head, is_node_too_old)?)?;
                 }
                 Block::Records(block) if is_copied => part.extend_from_slice(&block),
-                Block::Records(block) => self.select(block, &mut part, &mut sent, &mut logins, &mut left_out),
+                Block::Records(block) => {
+                    self.select(block, !is_node_too_old, &mut part, &mut sent, &mut logins, &mut left_out)
+                }
                 Block::Same(_) | Block::Totals(_) => {}
             }
             if part.len() < PART_BYTES { Ok(()) } else { send(&run, std::mem::take(&mut part)) }
@@ -143,13 +147,10 @@ impl RestoreArgs {
     }
 
     /// Checks that the node can restore a backup, and returns the request for it.
-    fn wanted(&self, node: &Node, head: Head) -> Result<ToRestore, CliError> {
+    fn wanted(&self, head: Head, is_node_too_old: bool) -> Result<ToRestore, CliError> {
         warn_of_gaps(&head);
         // An earlier release would refuse the records only after it has begun to refuse clients.
-        if head.is_extended
-            && self.is_whole()
-            && node.get("/api/v1/openapi.json")?["components"]["schemas"]["Restored"]["properties"]["acls"].is_null()
-        {
+        if is_node_too_old && self.is_whole() {
             let why = "the node runs an earlier release, which can't read this backup; upgrade all nodes first";
             return Err(CliError::Backup(why.to_owned()));
         }
@@ -172,10 +173,12 @@ impl RestoreArgs {
     }
 
     /// Adds the wanted records of a block to `part`, and counts them. Adds the users and tokens among them to
-    /// `logins`, and some of the other tenants with such records to `left_out`.
+    /// `logins`, and some of the other tenants with such records to `left_out`. For `with_groups`, see
+    /// [`Record::encode`].
     fn select(
         &self,
         block: Bytes,
+        with_groups: bool,
         part: &mut Vec<u8>,
         totals: &mut Totals,
         logins: &mut Restored,
@@ -186,7 +189,7 @@ impl RestoreArgs {
         for record in records(block).flatten().filter(|record| self.is_wanted(record)) {
             if self.is_whole() || record.is_of(&tenant) {
                 totals.add(&record);
-                record.encode_to(part);
+                record.encode(part, with_groups);
                 match &record {
                     Record::Setting { kind: SettingKind::User, key, .. } => logins.add_user(name_in(key)),
                     Record::Setting { kind: SettingKind::Token, key, .. } => logins.add_token(name_in(key)),
@@ -202,6 +205,11 @@ impl RestoreArgs {
             }
         }
     }
+}
+
+/// Returns whether the node runs release 0.4.0 or later.
+fn reads_format_2(node: &Node) -> Result<bool, CliError> {
+    Ok(!node.get("/api/v1/openapi.json")?["components"]["schemas"]["Restored"]["properties"]["acls"].is_null())
 }
 
 /// Fails if the configuration has a bridge, because the end of a full restore would start it.
