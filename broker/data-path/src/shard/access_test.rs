@@ -483,6 +483,30 @@ async fn a_denied_job_reaches_a_clean_member_once_whether_its_removal_or_the_rep
 }
 
 #[tokio::test]
+async fn a_denied_qos_2_job_for_a_clean_member_counts_as_dropped_only_if_it_does_not_arrive() {
+    for (fate, arrives) in [(Fate::Lost, true), (Fate::Done, false)] {
+        let cluster = start_with_tokens(1, Division::Whole).await;
+        let Member { node, to_inboxes, .. } = &cluster.members[0];
+        join_and_leave(&cluster, DENIED_A_JOB, "a", "$share/group/jobs/#", QoS::ExactlyOnce).await;
+        let mut publisher = cluster.connect(0, login(BOSS, clean(Version::V5, "publisher"))).await;
+        publisher.publish(publish("jobs/x", "urgent", QoS::ExactlyOnce, 1)).await;
+        let mut allowed = cluster.connect(0, login(BOSS, clean(Version::V5, "b"))).await;
+        allowed.subscribe_all(["$share/group/jobs/#", "end"], QoS::ExactlyOnce).await;
+        to_inboxes.doom("urgent", fate);
+        let _denied = cluster.connect(0, login(DENIED_A_JOB, persistent(Version::V5, "a"))).await;
+        let dropped = || node.metrics.node().dropped.get(counters::UNAVAILABLE);
+        if arrives {
+            assert_eq!(allowed.payload().await, "urgent");
+        } else {
+            until("the job counts as dropped", || dropped() > 0).await;
+        }
+        publisher.publish(publish("end", "end", QoS::ExactlyOnce, 2)).await;
+        assert_eq!(allowed.payload().await, "end");
+        assert_eq!(dropped(), u64::from(!arrives));
+    }
+}
+
+#[tokio::test]
 async fn a_denied_job_is_passed_on_during_an_upgrade() {
     let cluster = start_with_tokens(1, Division::Whole).await;
     join_and_leave(&cluster, DENIED_A_JOB, "a", "$share/group/jobs/#", QoS::AtLeastOnce).await;

@@ -8,6 +8,7 @@ use crate::records::counters;
 use base_types::{Message, QoS, SharedFilter, TenantId};
 use inbox_api::{InboxError, InboxFuture, Insert, InsertOutcome, Origin};
 use std::sync::Arc;
+use telemetry::Metrics;
 
 /// Maximum number of further attempts to give a message to another member of a shared subscription, if the session of
 /// the chosen member no longer exists.
@@ -30,6 +31,30 @@ pub(super) struct Handover {
     pub(super) group: Arc<SharedFilter>,
     pub(super) message: Arc<Message>,
     pub(super) candidates: Candidates,
+    pub(super) doubt: Doubt,
+}
+
+/// Set while a QoS 2 message may have left its queue without reaching a member. If no retry clears it, the message
+/// counts as dropped when the handover ends.
+#[derive(Default)]
+pub(super) struct Doubt(Option<Arc<Metrics>>);
+
+impl Doubt {
+    fn raise(&mut self, node: &Node) {
+        self.0 = Some(Arc::clone(&node.metrics));
+    }
+
+    fn clear(&mut self) {
+        self.0 = None;
+    }
+}
+
+impl Drop for Doubt {
+    fn drop(&mut self) {
+        if let Some(metrics) = &self.0 {
+            metrics.node().dropped.inc(counters::UNAVAILABLE);
+        }
+    }
 }
 
 /// Insert that takes a message from its old queue.
@@ -59,7 +84,7 @@ impl Handover {
 
     /// Waits for an attempt, and makes further ones if the chosen session has ended. Returns whether a member has the
     /// message.
-    async fn finish(&self, node: &Arc<Node>, mut attempt: Attempt) -> Result<bool, InboxError> {
+    async fn finish(&mut self, node: &Arc<Node>, mut attempt: Attempt) -> Result<bool, InboxError> {
         let mut retries = 0..TRIES;
         loop {
             let Attempt { inserted, direct } = attempt;
@@ -68,17 +93,26 @@ impl Handover {
                 // duplicate is better than a loss.
                 Err(InboxError::Unknown) if direct.is_some() && self.message.qos < QoS::ExactlyOnce => Vec::new(),
                 Err(InboxError::Unknown) if direct.is_some() => {
-                    node.metrics.node().dropped.inc(counters::UNAVAILABLE);
+                    self.doubt.raise(node);
                     return Err(InboxError::Unknown);
                 }
                 outcomes => outcomes?,
             };
             match outcomes.first() {
-                None => return Ok(node.deliver_to_member(direct, &self.tenant, &self.group, &self.message, &[])),
                 Some(InsertOutcome::NoInbox) => node.inbox.linearize().await.map_err(|_| InboxError::Unknown)?,
-                Some(_) => return Ok(true),
+                Some(InsertOutcome::Repeated) => return Ok(true),
+                outcome => {
+                    // This attempt has taken the message, so no earlier one did.
+                    self.doubt.clear();
+                    let Self { tenant, group, message, .. } = &*self;
+                    return Ok(outcome.is_some() || node.deliver_to_member(direct, tenant, group, message, &[]));
+                }
             }
-            let Some(next) = retries.next().and_then(|_| self.attempt(node)) else { return Ok(false) };
+            let Some(next) = retries.next().and_then(|_| self.attempt(node)) else {
+                // The caller counts the message.
+                self.doubt.clear();
+                return Ok(false);
+            };
             attempt = next;
         }
     }
@@ -113,8 +147,14 @@ impl Passing {
     }
 
     /// Sends one copy. Returns whether there was a member.
-    pub(super) fn begin(&mut self, node: &Node, handover: Handover) -> bool {
-        handover.attempt(node).map(|attempt| self.under_way.push((handover, attempt))).is_some()
+    pub(super) fn begin(&mut self, node: &Node, mut handover: Handover) -> bool {
+        let Some(attempt) = handover.attempt(node) else {
+            // The caller counts the message.
+            handover.doubt.clear();
+            return false;
+        };
+        self.under_way.push((handover, attempt));
+        true
     }
 
     /// Sends the failed copies again. Returns how many found no member.
@@ -126,7 +166,7 @@ impl Passing {
     pub(crate) async fn settle_all(node: &Arc<Node>, passings: Vec<Self>) -> Settled {
         let mut settled = Settled { done: Vec::new(), lost: 0, failed: Vec::new(), result: Ok(()) };
         for mut passing in passings {
-            for (handover, attempt) in std::mem::take(&mut passing.under_way) {
+            for (mut handover, attempt) in std::mem::take(&mut passing.under_way) {
                 match handover.finish(node, attempt).await {
                     Ok(is_passed_on) => settled.lost += u64::from(!is_passed_on),
                     Err(error) => {

@@ -7,7 +7,7 @@
 
 use crate::delivery::node::Node;
 use crate::delivery::routing::denials::{Denials, with_denial};
-use crate::delivery::routing::handover::{Candidates, Handover, Passing};
+use crate::delivery::routing::handover::{Candidates, Doubt, Handover, Passing};
 use crate::records::counters;
 use base_types::{ClientKey, Message, QoS, SharedFilter, SubscriptionFilter, TopicFilter, TopicName};
 use bytestring::ByteString;
@@ -121,7 +121,8 @@ impl Member {
             let Some(group) = node.find_group(tenant, *id, message) else { continue };
             let (inbox, seq) = (self.inbox.clone(), copy_number(entry.seq, copy));
             let (tenant, origin) = (tenant.clone(), Origin::Left { inbox, giver: self.giver, seq });
-            let handover = Handover { tenant, origin, group, message: Arc::clone(message), candidates };
+            let (message, doubt) = (Arc::clone(message), Doubt::default());
+            let handover = Handover { tenant, origin, group, message, candidates, doubt };
             lost -= u64::from(passing.begin(node, handover));
         }
         (passing, lost)
