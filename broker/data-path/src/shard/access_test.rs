@@ -12,11 +12,11 @@ use mqtt_auth::{
     Access, AccessConfig, Account, Anonymous, Answer, ClusterRules, ClusterUsers, ConnectInfo, Grant, HashCost,
     Principal, Provider, ProviderSpec, Rights, Rules, Standing, UserName, UserSource, UsersUnavailable, hash_password,
 };
-use mqtt_codec::{Connect, Packet, Publish, ReasonCode, Version};
+use mqtt_codec::{Ack, Connect, Packet, Publish, ReasonCode, Version};
 use mqtt_session::Settings;
 use retain_store::RetainConfig;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 /// Replaces the ACL rules without making the shards check their clients.
@@ -835,6 +835,49 @@ pub(super) async fn check_late_revocation(cluster: &Cluster, connect: Connect, f
 #[tokio::test]
 async fn a_node_that_was_cut_off_catches_up_before_it_continues_to_deliver_a_queue() {
     check_late_revocation(&Cluster::start(2).await, persistent(Version::V5, "device"), "t").await;
+}
+
+#[tokio::test]
+async fn later_jobs_do_not_overtake_denied_ones_whose_confirmation_is_repeated() {
+    const EVERYTHING: &str = "rules: [{allow: all, topics: '#'}]";
+    // The first read of the queue returns only 16 messages.
+    let jobs: Vec<&'static str> = (0..20).map(|number| &*format!("job {number}").leak()).collect();
+    for is_denial_undone in [false, true] {
+        let cluster = Cluster::start(2).await;
+        set_rules(&cluster, EVERYTHING);
+        join_and_leave(&cluster, (None, None), "device", "$share/group/jobs/#", QoS::AtLeastOnce).await;
+        let mut other = cluster.connect(0, clean(Version::V5, "other")).await;
+        other.publish(publish("jobs/sent", "sent", QoS::AtLeastOnce, 1)).await;
+        for &job in &jobs {
+            other.publish(publish("jobs/x", job, QoS::AtLeastOnce, 1)).await;
+        }
+        other.subscribe("$share/group/jobs/#", QoS::AtLeastOnce).await;
+        let mut connect = persistent(Version::V5, "device");
+        connect.properties.receive_maximum = std::num::NonZeroU16::new(1);
+        let mut device = cluster.connect(1, connect).await;
+        let sent = device.unacknowledged().await.packet_id.unwrap();
+
+        let Member { node, to_inboxes, .. } = &cluster.members[1];
+        to_inboxes.is_electing.store(true, Ordering::Relaxed);
+        cluster.skip(Duration::from_secs(1));
+        set_rules(&cluster, "rules: [{deny: subscribe, clients: device, topics: jobs/x}, {allow: all, topics: '#'}]");
+        node.recheck_access();
+        node.shards_have_delivered().await;
+        // Only the first confirmation fails.
+        let has_failed = AtomicBool::new(false);
+        node.refresh_access_with(move || has_failed.swap(true, Ordering::Relaxed));
+        if is_denial_undone {
+            set_rules(&cluster, EVERYTHING);
+            device.send(Packet::PubAck(Ack::new(sent, ReasonCode::Success))).await;
+            to_inboxes.is_electing.store(false, Ordering::Relaxed);
+            assert_eq!(device.next_message().await, None);
+        } else {
+            to_inboxes.is_electing.store(false, Ordering::Relaxed);
+            for &job in &jobs {
+                assert_eq!(other.payload().await, job);
+            }
+        }
+    }
 }
 
 #[tokio::test]

@@ -2,6 +2,7 @@
 
 use super::Shard;
 use super::connection::{Conn, Rare};
+use super::pass_on::PassingOn;
 use super::takeover::taken_over;
 use crate::delivery::live::SessionRef;
 use crate::delivery::routing::Filters;
@@ -47,12 +48,13 @@ impl Shard {
         }
     }
 
-    /// Returns whether stale users or rules could leak or drop these messages.
+    /// Returns whether stale users or rules could leak, drop or reorder these messages.
     fn needs_current_access(&self, conn: &mut Conn, entries: &[Entry]) -> bool {
         if entries.is_empty() || !self.node.other_nodes.is_in_cluster() {
             return false;
         }
-        if self.has_stale_access(conn) {
+        let passing_on = conn.rare.as_ref().and_then(|rare| rare.passing_on.as_deref());
+        if passing_on.is_some_and(PassingOn::has_unconfirmed) || self.has_stale_access(conn) {
             return true;
         }
         let permissions = conn.identity.permissions(&self.node.access);
@@ -107,7 +109,7 @@ impl Shard {
         let Some(conn) = self.find(me) else { return };
         let must_wait = self.needs_current_access(&mut conn.borrow_mut(), entries.as_deref().unwrap_or_default());
         drop(conn);
-        if must_wait && !self.confirm_access(me).await {
+        if must_wait && !self.confirm_and_pass_on(me).await {
             return;
         }
         let Some(conn) = self.find(me) else { return };

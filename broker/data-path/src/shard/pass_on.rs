@@ -26,6 +26,9 @@ const FINISH_MAX: Duration = Duration::from_secs(if cfg!(test) { 300 } else { 1 
 pub(super) struct PassingOn {
     /// Ascending numbers of the messages that an earlier connection has begun to pass on.
     inherited: Vec<u64>,
+    /// Denied messages that wait until the node has caught up. The connection accepts no later ones from its queue
+    /// meanwhile, because they would overtake these.
+    unconfirmed: Vec<Entry>,
     /// Numbers of the messages that must stay in the queue.
     kept: BTreeSet<u64>,
     /// Closes when the latest task has settled its messages. Each task follows the one before, to keep them in order.
@@ -39,6 +42,10 @@ impl PassingOn {
 
     pub(super) fn is_inherited(&self, seq: u64) -> bool {
         self.inherited.binary_search(&seq).is_ok()
+    }
+
+    pub(super) fn has_unconfirmed(&self) -> bool {
+        !self.unconfirmed.is_empty()
     }
 
     pub(super) fn keeps(&self, seq: u64) -> bool {
@@ -80,29 +87,41 @@ impl Shard {
         if denied.is_empty() || !self.node.other_nodes.is_in_cluster() {
             return self.pass_on_entries(conn, &denied);
         }
-        conn.rare().passing_on.get_or_insert_default().kept.extend(denied.iter().map(|entry| entry.seq));
+        let passing_on = conn.rare().passing_on.get_or_insert_default();
+        passing_on.kept.extend(denied.iter().map(|entry| entry.seq));
+        passing_on.unconfirmed.extend(denied);
         let (me, shard) = (conn.me, Rc::clone(self));
         self.spawn_for(me, async move {
-            if !shard.confirm_access(me).await {
-                return;
-            }
-            let Some(found) = shard.find(me) else { return };
-            let is_allowed = |entry: &Entry| {
-                found.borrow_mut().identity.permissions(&shard.node.access).may_receive(&entry.message.topic)
-            };
-            if denied.iter().any(is_allowed) {
-                // Only a new connection reads these messages again.
-                let (reason, will) = (ReasonCode::ServerBusy, WillFate::Publish);
-                return shard.dispatch_to(&found, Event::Disconnect { reason, will });
-            }
-            shard.stop_keeping(me, denied.iter().map(|entry| entry.seq));
-            let mut conn = found.borrow_mut();
-            let lost = shard.pass_on_entries(&mut conn, &denied);
-            if lost > 0 {
-                shard.report_dropped(&conn, counters::NOT_AUTHORIZED, lost);
-            }
+            shard.confirm_and_pass_on(me).await;
         });
         0
+    }
+
+    /// Like [`Self::confirm_access`], and then passes on all messages that wait for a confirmation. Several tasks may
+    /// wait at once and finish in any order, so the first one takes all messages.
+    pub(super) async fn confirm_and_pass_on(self: &Rc<Self>, me: SessionRef) -> bool {
+        if !self.confirm_access(me).await {
+            return false;
+        }
+        let Some(found) = self.find(me) else { return false };
+        let denied = found.borrow_mut().rare().passing_on.as_mut().map(|it| std::mem::take(&mut it.unconfirmed));
+        let Some(denied) = denied else { return true };
+        let is_allowed = |entry: &Entry| {
+            found.borrow_mut().identity.permissions(&self.node.access).may_receive(&entry.message.topic)
+        };
+        if denied.iter().any(is_allowed) {
+            // Only a new connection reads these messages again.
+            let (reason, will) = (ReasonCode::ServerBusy, WillFate::Publish);
+            self.dispatch_to(&found, Event::Disconnect { reason, will });
+            return false;
+        }
+        self.stop_keeping(me, denied.iter().map(|entry| entry.seq));
+        let mut conn = found.borrow_mut();
+        let lost = self.pass_on_entries(&mut conn, &denied);
+        if lost > 0 {
+            self.report_dropped(&conn, counters::NOT_AUTHORIZED, lost);
+        }
+        true
     }
 
     /// Removes messages from the queue of a session as soon as the other members have them.
