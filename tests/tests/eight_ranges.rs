@@ -17,8 +17,10 @@ fn sessions_in_eight_ranges_lose_nothing_when_a_node_is_killed() -> io::Result<(
     let (net, scratch) = (Net::loopback(4), TempDir::new()?);
     let setup = ClusterSetup::of(4)?.in_eight_ranges();
     let mut cluster = Cluster::start(&net, setup, scratch.path(), LIMIT)?;
-    let (_, status) = cluster.run(0, &["status"])?;
-    assert!(status.contains("inbox: 8 of 8 ranges serve\n"), "{status}");
+    // The balancers still move leaders.
+    wait_until("the status shows that all eight ranges serve", LIMIT, || {
+        Ok(cluster.run(0, &["status"])?.1.contains("inbox: 8 of 8 ranges serve\n"))
+    })?;
     let mut load = Load::start(cluster.addresses(), ClientStates::LIGHT, 1, 1, LIMIT)?;
     load.play(Duration::from_secs(2))?;
     let victim = cluster.wait_leader("inbox", LIMIT)?;
