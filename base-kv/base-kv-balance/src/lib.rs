@@ -58,7 +58,7 @@ pub use diagnosis::{Diagnosis, Problem, ProblemKind, RangeHealth, diagnose};
 pub use dialogue::Dialogue;
 pub use guard::objection;
 pub use leader::{RangeLeader, RangeLeaderOptions};
-pub use lineages::other_lineage;
+pub use lineages::{other_lineage, sees_other_lineage};
 pub use plugin::{SCHEMA, SCHEMA_VERSION, replica_json};
 pub use recovery::{Recovery, RecoveryMode, RecoveryOptions, doubt, known};
 pub use redundant::{RedundantRangeRemoval, RedundantRangeRemovalOptions};

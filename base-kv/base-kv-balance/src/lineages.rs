@@ -1,6 +1,6 @@
 //! Detects that two clusters created the same range separately.
 
-use crate::view::{current_epoch, leaders};
+use crate::view::{current_epoch, is_alive, leaders, replicas};
 use base_kv_api::OtherLineage;
 use base_kv_api::balance::Landscape;
 
@@ -22,4 +22,16 @@ pub fn other_lineage(landscape: &Landscape) -> Option<OtherLineage> {
         })
     });
     met.min_by_key(|met| met.range.lineage)
+}
+
+/// Returns whether a live node has a replica of a range that exists twice, in the other cluster than this node's. Unlike
+/// [`other_lineage`], this holds during that cluster's elections too.
+#[must_use]
+pub fn sees_other_lineage(landscape: &Landscape) -> bool {
+    let mut own = landscape.nodes.get(&landscape.me).into_iter().flat_map(|me| &me.replicas);
+    own.any(|mine| {
+        replicas(landscape).any(|(_, node, other)| {
+            is_alive(node) && other.range.id == mine.range.id && other.range.lineage != mine.range.lineage
+        })
+    })
 }

@@ -259,6 +259,19 @@ async fn of_two_full_lineages_the_larger_one_takes_no_commands_until_the_other_o
 }
 
 #[tokio::test(start_paused = true)]
+async fn the_lineage_that_waits_takes_commands_as_soon_as_the_other_one_is_archived() {
+    let halves = Halves::of_three(true, true).await;
+    let (waits, goes) = (halves.larger[0], &halves.smaller);
+    assert_eq!(halves.meets(waits).await, Met::Waits { here: true });
+    halves.archive(goes[1]).await;
+    for (node, outcome) in [(waits, Ok(command(8))), (goes[0], Err(MutateError::Joining))] {
+        halves.cluster.node(node).forget_other_cluster();
+        assert_eq!(soon(halves.cluster.range(node).mutate(command(8))).await, outcome);
+    }
+    halves.cluster.shutdown().await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn either_lineage_can_be_archived_and_imported_also_from_a_node_that_was_away() {
     for larger_goes in [true, false] {
         let mut halves = Halves::of_three(true, true).await;

@@ -231,11 +231,18 @@ impl super::Host {
             LineageDecision::Wait { here } => {
                 let here = if precedence.is_eq() { here } else { precedence.is_lt() };
                 if here {
-                    pairs.iter().for_each(|(replica, other)| replica.yield_to(*other));
+                    pairs.iter().for_each(|(replica, other)| replica.await_choice(*other));
                 }
                 Ok(Met::Waits { here })
             }
         }
+    }
+
+    /// Lets this node store new data again after [`Met::Waits`]. Call it when the other cluster is gone. Otherwise the
+    /// node resumes only several seconds after the last [`Self::meet`].
+    pub fn forget_other_cluster(&self) {
+        let replicas: Vec<Arc<Replica>> = self.inner.replicas.read().values().cloned().collect();
+        replicas.iter().for_each(|replica| replica.forget_rival());
     }
 
     /// Sets all data of this node aside on disk, where it is no longer used, and joins the other cluster, because an

@@ -7,6 +7,7 @@ use super::growth::Growth;
 use super::majority_clock::MajorityClock;
 use super::purge::purge;
 use super::requests::RequestQueues;
+use super::winning_lineage::Notice;
 use crate::budget::{Budgets, Limit};
 use crate::config::{AckPolicy, KvConfig};
 use crate::engine::Engine;
@@ -64,9 +65,10 @@ pub(crate) struct Replica {
     pub(super) majority: AtomicBool,
     /// Wakes [`follow`] when `majority` or the membership has changed.
     pub(super) group_changed: Notify,
-    /// The range of another cluster that is about to replace the data of this replica. It counts only until the given
-    /// time, unless [`Replica::yield_to`] records it again.
-    pub(super) winner: Mutex<Option<(RangeId, Instant)>>,
+    /// The range of another cluster that is about to replace the data of this replica.
+    pub(super) winner: Notice,
+    /// The range of another cluster that alone stores new data until an operator chooses between the two clusters.
+    pub(super) rival: Notice,
     pub(super) shared: Shared,
     /// Reason why Raft is being stopped on purpose. Its end is then not reported as an error.
     pub(super) stopping: OnceLock<String>,
@@ -283,7 +285,8 @@ impl Replica {
             suspending: AtomicBool::new(false),
             majority: AtomicBool::new(true),
             group_changed: Notify::new(),
-            winner: Mutex::default(),
+            winner: Notice::default(),
+            rival: Notice::default(),
             shared: shared.clone(),
             stopping: OnceLock::new(),
         });

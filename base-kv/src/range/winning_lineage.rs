@@ -7,6 +7,7 @@ use crate::raft::{LogId, Proposal};
 use base_kv_api::{KvError, RangeId, ReplicaId};
 use base_types::WallMs;
 use openraft::EntryPayload;
+use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -22,13 +23,44 @@ const RECALLED_BYTES: usize = 32 << 20;
 /// Number of log entries that are applied at once to a stopped replica whose data is set aside on disk.
 const COMPLETED_AT_ONCE: u64 = 256;
 
+/// Range of another cluster to which a replica yields. It expires after [`YIELDS_FOR`], unless it is recorded again.
+#[derive(Default)]
+pub(super) struct Notice(Mutex<Option<(RangeId, Instant)>>);
+
+impl Notice {
+    fn get(&self) -> Option<RangeId> {
+        self.0.lock().filter(|(_, until)| *until > Instant::now()).map(|(range, _)| range)
+    }
+}
+
 impl Replica {
     /// Records that the data of `winner`, the same range in another cluster, replaces the data of this replica. For a
     /// while, the range then refuses new commands from this node.
     pub(crate) fn yield_to(&self, winner: RangeId) {
-        let until = Instant::now() + YIELDS_FOR;
-        let before = self.winner.lock().replace((winner, until));
-        if before.is_none_or(|(_, until)| until <= Instant::now()) {
+        self.record(&self.winner, winner);
+    }
+
+    /// Refuses new commands like [`Self::yield_to`], because an operator has yet to choose between this range and
+    /// `rival`.
+    pub(crate) fn await_choice(&self, rival: RangeId) {
+        self.record(&self.rival, rival);
+    }
+
+    /// Ends [`Self::await_choice`]. A replica whose data is being set aside still refuses new commands.
+    pub(crate) fn forget_rival(&self) {
+        if self.rival.0.lock().take().is_some() {
+            self.shared.changed();
+        }
+    }
+
+    fn announced(&self) -> Option<RangeId> {
+        self.winner.get().or_else(|| self.rival.get())
+    }
+
+    fn record(&self, notice: &Notice, winner: RangeId) {
+        let is_news = self.announced().is_none();
+        *notice.0.lock() = Some((winner, Instant::now() + YIELDS_FOR));
+        if is_news {
             tracing::warn!(
                 store = self.store, range = %self.range, %winner,
                 "another cluster has its own data for this range (`winner`). This node stores no new data in the range until the data of one of the two clusters is set aside. Unless one cluster gives way within seconds, an operator has to choose: see `hermod status`"
@@ -41,8 +73,8 @@ impl Replica {
     /// cluster, or in the new Raft group of a recovery. The replacement can still be called off until this replica's
     /// data is set aside on disk.
     pub(crate) fn winning_lineage(&self) -> Option<RangeId> {
-        let announced = || self.winner.lock().filter(|(_, until)| *until > Instant::now()).map(|(winner, _)| winner);
-        self.machine.successor().or_else(announced).or_else(|| self.fence.promise().map(|promise| promise.to))
+        let promised = || self.fence.promise().map(|promise| promise.to);
+        self.machine.successor().or_else(|| self.announced()).or_else(promised)
     }
 
     /// Returns the reason why this replica stores nothing new, if its data is being replaced by that of another cluster

@@ -39,6 +39,7 @@ pub(crate) fn count_gossiped_metadata(host: &Host, data_dir: PathBuf) {
 pub(crate) async fn run(status: Arc<Status>, stop: CancellationToken) {
     let mut seen: Option<(OtherLineage, Instant)> = None;
     let mut reminded: Option<Instant> = None;
+    let mut waits = false;
     loop {
         tokio::select! {
             () = stop.cancelled() => return,
@@ -46,6 +47,11 @@ pub(crate) async fn run(status: Arc<Status>, stop: CancellationToken) {
         }
         let Some(other) = status.other_lineage() else {
             (seen, reminded) = (None, None);
+            if waits && !status.sees_other_lineage() {
+                waits = false;
+                status.host.forget_other_cluster();
+                info!("this node stores new data again, because the other cluster is archived or no longer connected");
+            }
             continue;
         };
         let same = |seen: &(OtherLineage, Instant)| (seen.0.mine, seen.0.range) == (other.mine, other.range);
@@ -68,13 +74,14 @@ pub(crate) async fn run(status: Arc<Status>, stop: CancellationToken) {
                  to that cluster"
             ),
             Ok(Met::Waits { here }) => {
+                waits |= here;
                 if reminded.is_none_or(|at| at.elapsed() >= REMIND_EVERY) {
                     reminded = Some(Instant::now());
-                    let waits = if here { "this cluster" } else { "the other cluster" };
+                    let waiting = if here { "this cluster" } else { "the other cluster" };
                     warn!(
                         other = leader,
                         "this cluster is connected to the cluster of node {leader}, and both have sessions or retained \
-                         messages, or both have only settings such as users. So {waits} stores nothing new until you \
+                         messages, or both have only settings such as users. So {waiting} stores nothing new until you \
                          choose: run `hermod archive create` on a node of the cluster whose data is to be archived"
                     );
                 }

@@ -15,7 +15,7 @@ use base_kv::Host;
 use base_kv_api::balance::{Liveness, RegionState};
 use base_kv_api::recovery::RecoveryReport;
 use base_kv_api::{KvError, OtherLineage};
-use base_kv_balance::{Diagnosis, ProblemKind, RangeHealth, other_lineage};
+use base_kv_balance::{Diagnosis, ProblemKind, RangeHealth, other_lineage, sees_other_lineage};
 use base_rpc::{Lane, Mesh, Rpc};
 use base_types::{Incarnation, NodeId, NodeRun};
 use management::Condition;
@@ -331,6 +331,11 @@ impl Status {
     /// has found no such cluster.
     pub(crate) fn other_lineage(&self) -> Option<OtherLineage> {
         self.controls.iter().find_map(|control| other_lineage(&control.landscape()))
+    }
+
+    /// Returns whether a live node has a replica of another cluster, even if that cluster has no leader.
+    pub(super) fn sees_other_lineage(&self) -> bool {
+        self.controls.iter().any(|control| sees_other_lineage(&control.landscape()))
     }
 
     /// Lists the ranges (Raft groups of the stores) that need `node` for their majority, if all drained nodes stop too.

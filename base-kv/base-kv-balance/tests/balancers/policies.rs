@@ -8,6 +8,7 @@ use base_kv_balance::{
     BalancerError, BalancerKind, BalancerSpec, Controller, OtherSetting, Outcome, ProblemKind, RangeBootstrap,
     RangeBootstrapOptions, RangeLeader, RangeSplit, RedundantRangeRemoval, Registry, ReplicaCnt, ReplicaCntOptions,
     StoreSetup, UnreachableReplicaRemoval, diagnose, leader_elsewhere, objection, other_lineage, other_settings,
+    sees_other_lineage,
 };
 use base_types::{Incarnation, NodeId, NodeRun};
 use serde_json::json;
@@ -810,6 +811,9 @@ fn each_of_two_lineages_sees_the_other_one_and_no_balancer_touches_it() {
     let mut without_leader = landscape.clone();
     node(&mut without_leader, 2).replicas[0].role = Role::Follower;
     assert_eq!(other_lineage(&without_leader), None);
+    assert!(sees_other_lineage(&without_leader) && !sees_other_lineage(&range(2, &[1, 2], &[])));
+    node(&mut without_leader, 2).liveness = Liveness::Dead(Duration::ZERO);
+    assert!(!sees_other_lineage(&without_leader));
     for landscape in [&landscape, &winner] {
         assert_eq!(RedundantRangeRemoval::default().balance(seconds(9), landscape), Decision::Idle);
     }
