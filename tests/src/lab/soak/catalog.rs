@@ -148,7 +148,12 @@ pub(super) static KINDS: &[Kind] = &[
     action("deny-subscription", Access, revocations::deny_subscription, &[]),
     action("deny-will", Access, revocations::deny_will, &[]),
     action("remove-worker", Access, revocations::remove_worker, &[]),
-    action("deny-worker", Access, revocations::deny_worker, &[("jobs", &["live", "queued", "in-power-cut"])]),
+    action(
+        "deny-worker",
+        Access,
+        revocations::deny_worker,
+        &[("jobs", &["live", "queued", "in-power-cut", "at-renewal"])],
+    ),
     action("try-hostile-names", Access, names::probe, &[]),
     action("move-tenant", Access, tenants::export_delete_restore, &[("command", &["restore", "delete"]), HOW]),
     action("seek-stream", Streams, streams::seek, &[("to", &["first", "now"]), HOW]),

@@ -2,6 +2,7 @@
 //!
 //! The broker drops a QoS 2 message that may have been sent to a member, and a failure can leave it unsure of that. So
 //! the jobs are queued without a fault, and the faults strike while they pass from one queue to another.
+//! Alternatively, the member that passes them on subscribes at QoS 1, and each job must arrive at least once.
 
 use super::faults::FaultKind;
 use super::names::sign;
@@ -28,13 +29,20 @@ const DENIED: [&str; 2] = ["denied-1", "denied-2"];
 const LEAVERS: usize = 8;
 /// Time without a job after which a member disconnects.
 const IDLE: Duration = Duration::from_millis(400);
+/// Time within which a new subscription takes effect at other nodes ("Delivery" in `docs/promises.md`).
+const TAKES_EFFECT: Duration = Duration::from_millis(50);
 
 /// Shared subscription in a tenant of its own.
 #[derive(Clone)]
 struct Group {
     tenant: String,
+    /// Whether each job may arrive only once.
+    is_exact: bool,
     tally: Arc<Mutex<Tally>>,
 }
+
+/// Function that connects a member to a node.
+type Connector = fn(&Group, SocketAddr) -> io::Result<Client>;
 
 #[derive(Default)]
 struct Tally {
@@ -55,9 +63,9 @@ impl Tally {
     }
 }
 
-fn join(member: &mut Client) -> io::Result<()> {
-    match member.subscribe(FILTER, 2)? {
-        2 => Ok(()),
+fn join(member: &mut Client, qos: u8) -> io::Result<()> {
+    match member.subscribe(FILTER, qos)? {
+        code if code == qos => Ok(()),
         code => Err(io::Error::other(format!("the subscription to {FILTER} got the code {code:#x}"))),
     }
 }
@@ -65,15 +73,35 @@ fn join(member: &mut Client) -> io::Result<()> {
 impl Group {
     /// Creates the group, with its worker as an offline member.
     fn open(site: &mut Site<'_>) -> io::Result<Self> {
-        let tenant = site.fresh_name();
-        add_user(site, &tenant)?;
-        let group = Self { tenant, tally: Arc::default() };
-        group.retry(site, |group, mqtt, _| {
-            let mut worker = login(mqtt, &group.tenant, Connect::persistent(Level::V5, WORKER))?;
-            join(&mut worker)?;
-            worker.disconnect()
+        let group = Self { tenant: site.fresh_name(), is_exact: true, tally: Arc::default() };
+        add_user(site, &group.tenant)?;
+        group.add_member(site, 2, Self::connect_worker).map(|()| group)
+    }
+
+    /// Creates the group without its worker. The only member is offline, and has subscribed at QoS 1.
+    fn without_worker(site: &mut Site<'_>, connect: Connector) -> io::Result<Self> {
+        let group = Self { tenant: site.fresh_name(), is_exact: false, tally: Arc::default() };
+        add_user(site, &group.tenant)?;
+        group.add_member(site, 1, connect).map(|()| group)
+    }
+
+    /// Lets a member join and disconnect.
+    fn add_member(&self, site: &mut Site<'_>, qos: u8, connect: Connector) -> io::Result<()> {
+        self.retry(site, move |group, mqtt, _| {
+            let mut member = connect(group, mqtt)?;
+            join(&mut member, qos)?;
+            member.disconnect()
         })?;
-        Ok(group)
+        site.pass(TAKES_EFFECT)
+    }
+
+    /// Publishes jobs until at least `count` are acknowledged.
+    fn queue(&self, site: &mut Site<'_>, count: u16) -> io::Result<()> {
+        site.until(TIMEOUT, |site| {
+            self.retry(site, move |group, mqtt, _| group.burst(mqtt, count, || Ok(())))?;
+            let acknowledged = self.tally().acknowledged.len();
+            Ok((acknowledged < usize::from(count)).then(|| format!("only {acknowledged} jobs are acknowledged")))
+        })
     }
 
     fn tally(&self) -> MutexGuard<'_, Tally> {
@@ -123,7 +151,7 @@ impl Group {
         member.publish(id, "first", 1, false)?;
         member.message()?;
         member.be_silent();
-        join(&mut member)?;
+        join(&mut member, 2)?;
         self.burst(mqtt, 10, || {
             member.send(&[0xe0, 0])?;
             // No other member may get the jobs that the broker sends before it closes the connection.
@@ -134,16 +162,29 @@ impl Group {
         })
     }
 
+    fn jwt(&self, id: &str, denied: &str) -> String {
+        let deny = json!([{"permission": "deny", "action": "subscribe", "topic": denied}]);
+        sign(json!({"aud": "mqtt", "tenant": self.tenant, "sub": id, "acl": deny}))
+    }
+
     /// Connects a member whose rules only its connection knows.
     fn connect_denied(&self, mqtt: SocketAddr, id: &str) -> io::Result<Client> {
-        let deny = json!([{"permission": "deny", "action": "subscribe", "topic": TOPIC}]);
-        let jwt = sign(json!({"aud": "mqtt", "tenant": self.tenant, "sub": id, "acl": deny}));
-        Client::connect(mqtt, &Connect { jwt: Some(&jwt), ..Connect::persistent(Level::V5, id) })
+        Client::connect(mqtt, &Connect { jwt: Some(&self.jwt(id, TOPIC)), ..Connect::persistent(Level::V5, id) })
+    }
+
+    /// Connects the first denied member with an earlier JWT, which allows the jobs.
+    fn connect_before_denial(&self, mqtt: SocketAddr) -> io::Result<Client> {
+        let jwt = self.jwt(DENIED[0], "other");
+        Client::connect(mqtt, &Connect { jwt: Some(&jwt), ..Connect::persistent(Level::V5, DENIED[0]) })
+    }
+
+    fn connect_worker(&self, mqtt: SocketAddr) -> io::Result<Client> {
+        login(mqtt, &self.tenant, Connect::persistent(Level::V5, WORKER))
     }
 
     /// Connects the worker until no more jobs arrive.
     fn work(&self, mqtt: SocketAddr) -> io::Result<()> {
-        let mut worker = login(mqtt, &self.tenant, Connect::persistent(Level::V5, WORKER))?;
+        let mut worker = self.connect_worker(mqtt)?;
         let mut busy = Instant::now();
         while busy.elapsed() < IDLE {
             thread::sleep(Duration::from_millis(20));
@@ -197,7 +238,7 @@ impl Group {
         let acknowledged = self.tally().acknowledged.len();
         let repeated = self.tally().deliveries.values().filter(|count| **count > 1).count();
         site.note(format!("  {acknowledged} QoS 2 jobs were acknowledged"));
-        if repeated > 0 {
+        if self.is_exact && repeated > 0 {
             site.load.report(Breach::Qos2Duplicate, format!("{repeated} QoS 2 jobs have reached their group twice"));
         }
         site.insist(&["tenant", "delete", &self.tenant, "--yes"])
@@ -230,7 +271,7 @@ pub(super) fn deny_queued_jobs(site: &mut Site<'_>) -> io::Result<()> {
         for id in DENIED {
             group.retry(site, move |group, mqtt, _| {
                 let mut member = group.connect_denied(mqtt, id)?;
-                join(&mut member)?;
+                join(&mut member, 2)?;
                 member.disconnect()
             })?;
         }
@@ -275,4 +316,33 @@ fn cut_power_while_passing(site: &mut Site<'_>, group: &Group) -> io::Result<()>
     // Shutting a disk down takes longer than passing the jobs on, so the node is suspended first.
     site.cluster.stop(node)?;
     site.strike(FaultKind::PowerCut, node, Duration::from_secs(1))
+}
+
+/// Lets the only member renew its JWT at a cut-off node, which has read its jobs and does not know that the worker has
+/// joined. The new JWT denies the jobs, so the worker must get them all.
+pub(super) fn deny_at_renewal(site: &mut Site<'_>) -> io::Result<()> {
+    const MEMBERS: &[&str] = &[DENIED[0], WORKER];
+    let group = site.without_fault(|site| {
+        let group = Group::without_worker(site, Group::connect_before_denial)?;
+        // The node sends one job, and keeps the next ones in memory.
+        site.insist(&["tenant", "set", &group.tenant, "SendingMaximum=1"])?;
+        group.queue(site, 30)?;
+        // A node that was declared dead soon disconnects its clients, so there is no time for an election.
+        let mut nodes = site.draw_members(site.members.len());
+        nodes.sort_by_cached_key(|node| ["dist", "inbox"].map(|store| site.cluster.leads(*node, store)));
+        let mqtt = site.cluster.mqtt(nodes[0]);
+        let mut member = group.retry(site, move |group, _, _| {
+            let mut member = group.connect_before_denial(mqtt)?;
+            member.be_silent();
+            member.message().map(|_| member)
+        })?;
+        site.strike(FaultKind::Isolation, nodes[0], site.tolerable(TIMEOUT))?;
+        group.add_member(site, 2, Group::connect_worker)?;
+        let jwt = group.jwt(DENIED[0], TOPIC);
+        let (code, _member) = site.beside_clients(TIMEOUT, move || (member.reauthenticate(&jwt), member))?;
+        site.note(format!("  the member renews its JWT: {code:?}"));
+        site.end_fault()?;
+        site.until_healthy().map(|()| group)
+    })?;
+    group.collect(site, MEMBERS, |group, mqtt| Ok(vec![group.connect_denied(mqtt, DENIED[0])?]))
 }

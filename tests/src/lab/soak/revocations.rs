@@ -214,6 +214,9 @@ pub(super) fn remove_worker(site: &mut Site<'_>) -> io::Result<()> {
 /// Denies the jobs to a persistent worker, and to a clean one at another node. The third worker must get them all. If
 /// the nodes accept JWTs, only a worker's own connection knows its rules.
 pub(super) fn deny_worker(site: &mut Site<'_>) -> io::Result<()> {
+    if site.step.is("jobs", "at-renewal") {
+        return super::groups::deny_at_renewal(site);
+    }
     if !site.step.is("jobs", "live") {
         return super::groups::deny_queued_jobs(site);
     }
