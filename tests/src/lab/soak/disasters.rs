@@ -3,7 +3,7 @@
 use super::accounting::Ledger;
 use super::faults::FaultKind;
 use super::site::{CLIENTS, RUN, Site, TIMEOUT};
-use super::{access, archives, bridge, setup, streams, tenants};
+use super::{access, archives, bridge, groups, setup, streams, tenants};
 use crate::lab::checker::Loss;
 use crate::wire::{Connect, Level};
 use serde_json::Value;
@@ -46,6 +46,9 @@ fn latest_backup(site: &mut Site<'_>) -> io::Result<(String, u64)> {
 
 /// Restores sessions that still exist. Their clients must not notice it.
 pub(super) fn restore_sessions(site: &mut Site<'_>) -> io::Result<()> {
+    if site.step.is("of", "group") {
+        return groups::restore_left_jobs(site);
+    }
     let (file, _) = latest_backup(site)?;
     site.carry_out(&["restore", &file, "--only", "sessions:lab-*-away-*", "--only", "sessions:lab-*-stay-*"], &[])
 }

@@ -346,3 +346,32 @@ pub(super) fn deny_at_renewal(site: &mut Site<'_>) -> io::Result<()> {
     })?;
     group.collect(site, MEMBERS, |group, mqtt| Ok(vec![group.connect_denied(mqtt, DENIED[0])?]))
 }
+
+/// Makes a backup just after the session of a member with many jobs has ended. The worker must get them all, and again
+/// after its tenant is deleted and restored.
+pub(super) fn restore_left_jobs(site: &mut Site<'_>) -> io::Result<()> {
+    const LEAVER: &str = "leaver";
+    let file = site.fresh_file();
+    let group = site.without_fault(|site| {
+        let group = Group::without_worker(site, |group, mqtt| {
+            login(mqtt, &group.tenant, Connect::persistent(Level::V5, LEAVER))
+        })?;
+        // Repeated bursts must not overflow a queue.
+        site.insist(&["tenant", "set", &group.tenant, "SessionInboxSize=1000000"])?;
+        group.queue(site, 3_000)?;
+        group.add_member(site, 2, Group::connect_worker)?;
+        // `Site::retry` would return too late: the jobs take only a moment to pass.
+        site.until(TIMEOUT, |site| {
+            let node = site.draw_working()?;
+            let ended = login(site.cluster.mqtt(node), &group.tenant, Connect::clean(Level::V5, LEAVER));
+            Ok(ended.err().map(|error| error.to_string()))
+        })?;
+        site.insist(&["backup", "create", &file, "--tenant", &group.tenant]).map(|()| group)
+    })?;
+    group.clone().collect(site, &[WORKER], |_, _| Ok(Vec::new()))?;
+    group.tally().deliveries.clear();
+    group.tally().unreleased.clear();
+    site.carry_out(&["restore", &file, "--tenant", &group.tenant], &[])?;
+    site.insist(&["tenant", "unset", &group.tenant, "Enabled"])?;
+    group.collect(site, &[WORKER], |_, _| Ok(Vec::new()))
+}
