@@ -15,6 +15,8 @@ use std::{io, thread};
 
 /// Time within which messages must arrive, and counters and alarms must show a drop.
 pub(super) const SETTLES: Duration = Duration::from_secs(15);
+/// Client id of the persistent session that receives the messages of a ledger.
+pub(super) const SLEEPER: &str = "sleeper";
 /// Number of messages that are published over one connection.
 const BATCH: usize = 20;
 
@@ -100,7 +102,7 @@ impl Ledger {
             let connect = if filter.starts_with("$share/stream:") {
                 Connect::clean(Level::V5, "worker")
             } else {
-                Connect::persistent(Level::V5, "sleeper")
+                Connect::persistent(Level::V5, SLEEPER)
             };
             let mut client = login(mqtt, &ledger.tenant, connect)?;
             // Acknowledging a message only after it is recorded keeps the ledger right if the connection breaks.

@@ -137,7 +137,7 @@ pub(super) static KINDS: &[Kind] = &[
         disasters::restore_cluster,
         &[("nodes", &["3", "4", "5"]), ("await", &["yes", "no"]), HOW],
     ),
-    action("recover", Disasters, disasters::recover, &[("old", &["returns", "gone"]), HOW]),
+    action("recover", Disasters, disasters::recover, &[("old", &["returns", "gone", "diverged"]), HOW]),
     action("recover-one-store", Disasters, disasters::recover_one_store, &[("store", &["dist", "inbox", "retain"])]),
     action("add-access", Access, access::add, &[SUBJECT, HOW]),
     action("remove-access", Access, access::remove, &[SUBJECT, HOW]),

@@ -1,6 +1,7 @@
 //! Backups, restores and recoveries. Each tells the checker the loss that the product has announced, and no more.
 
-use super::accounting::Ledger;
+use super::accounting::{Ledger, SLEEPER};
+use super::archives::Diverged;
 use super::faults::FaultKind;
 use super::site::{CLIENTS, RUN, Site, TIMEOUT};
 use super::{access, archives, bridge, groups, setup, streams, tenants};
@@ -92,7 +93,11 @@ pub(super) fn recover(site: &mut Site<'_>) -> io::Result<()> {
         return recover_by_mistake(site);
     }
     let is_planted = site.setup.is("plant", "dropped-retained");
-    let lost = site.draw_members(site.members.len() / 2 + 1);
+    let diverged = if site.step.is("old", "diverged") { site.without_fault(Diverged::create)? } else { None };
+    let lost = match &diverged {
+        Some(diverged) => diverged.nodes.clone(),
+        None => site.draw_members(site.members.len() / 2 + 1),
+    };
     let failed = lose(site, &lost)?;
     site.until_dead(lost.len())?;
     let is_automatic = site.setup.is("balancers", "bifromq");
@@ -115,18 +120,21 @@ pub(super) fn recover(site: &mut Site<'_>) -> io::Result<()> {
         tenants::ask(site, oldest, Value::Null)?;
     }
     let loss = Loss::of_reports(&reports, failed, |millis| site.load.time_of(millis));
-    end_rollback(site, loss, "`hermod recover` has succeeded")?;
+    end_rollback(site, loss.clone(), "`hermod recover` has succeeded")?;
     // Only the route store has users, tokens, bans and quotas.
     reports.retain(|report| report["store"] == "dist");
     let undone = Loss::of_reports(&reports, failed, |millis| site.load.time_of(millis)).sessions;
     access::roll_back(site, &undone)?;
-    if site.step.is("old", "returns") {
-        site.take_back(&lost)?;
-    } else {
+    if site.step.is("old", "gone") {
         site.add(lost.len())?;
+    } else {
+        site.take_back(&lost)?;
     }
     site.until_healthy()?;
     site.until_ready()?;
+    if let Some(diverged) = diverged {
+        diverged.import(site, &loss)?;
+    }
     site.holds_fault = false;
     Ok(())
 }
@@ -223,7 +231,7 @@ pub(super) fn recover_one_store(site: &mut Site<'_>) -> io::Result<()> {
 fn roll_routes_back(site: &mut Site<'_>, ledger: &Ledger, stale: usize, others: &[usize]) -> io::Result<()> {
     let tenant = ledger.tenant.clone();
     site.retry(move |mqtt, _| {
-        tenants::login(mqtt, &tenant, Connect::persistent(Level::V5, "sleeper"))?.subscribe("data", 0)
+        tenants::login(mqtt, &tenant, Connect::persistent(Level::V5, SLEEPER))?.subscribe("data", 0)
     })?;
     site.load.fault();
     site.cluster.kill(stale)?;

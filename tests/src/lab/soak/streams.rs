@@ -144,7 +144,7 @@ pub(super) fn read_through_undone_recovery(
 }
 
 /// Waits until all replicas have applied the changes so far, so that a recovery at any node keeps them.
-fn until_replicated(site: &mut Site<'_>) -> io::Result<()> {
+pub(super) fn until_replicated(site: &mut Site<'_>) -> io::Result<()> {
     let mut first: Option<Vec<Range>> = None;
     site.until(TIMEOUT, |site| {
         let replicas = match site.members.iter().map(|node| site.cluster.ranges(*node)).collect::<io::Result<Vec<_>>>()
