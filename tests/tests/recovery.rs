@@ -179,8 +179,8 @@ fn a_qos_2_retry_arrives_once_after_a_lossless_recovery_that_follows_a_lossy_one
         })?;
         client.ok_or_else(|| io::Error::from(io::ErrorKind::NotConnected))
     };
-    let publish_without_release = |dup: bool| {
-        let (mut client, mut out) = (connect("publisher")?, Vec::new());
+    let publish = |mut client: Client, dup: bool| {
+        let mut out = Vec::new();
         let publish = Publish { dup, qos: 2, retain: false, packet_id: 99, topic: b"a", payload: b"once" };
         wire::publish(&mut out, Level::V5, &publish);
         client.send(&out)?;
@@ -190,7 +190,10 @@ fn a_qos_2_retry_arrives_once_after_a_lossless_recovery_that_follows_a_lossy_one
     let mut subscriber = connect("subscriber")?;
     assert_eq!(subscriber.subscribe("a", 2)?, 2);
     subscriber.disconnect()?;
-    drop(publish_without_release(false)?);
+    let mut publisher = connect("publisher")?;
+    // After a PUBREL, the retry would rightly count as a new message.
+    publisher.be_silent();
+    drop(publish(publisher, false)?);
     cluster.kill(1 - survivor)?;
     until_voters(&cluster, survivor, 1, &["recover", "--yes"])?;
     wait_until("the log reports that the sessions have lost nothing", LIMIT, || {
@@ -198,7 +201,7 @@ fn a_qos_2_retry_arrives_once_after_a_lossless_recovery_that_follows_a_lossy_one
         Ok(events.iter().any(|event| event["store"] == "inbox" && event["lostAtMost"] == 0))
     })?;
 
-    publish_without_release(true)?.publish("a", "next", 2, false)?;
+    publish(connect("publisher")?, true)?.publish("a", "next", 2, false)?;
     let payloads: Vec<_> = connect("subscriber")?.messages(2)?.into_iter().map(|(_, payload)| payload).collect();
     assert_eq!(payloads, ["once", "next"]);
     Ok(())
