@@ -29,6 +29,8 @@ const DENIED: [&str; 2] = ["denied-1", "denied-2"];
 const LEAVERS: usize = 8;
 /// Time without a job after which a member disconnects.
 const IDLE: Duration = Duration::from_millis(400);
+/// Time without a job after which the worker disconnects although its queue is not empty.
+const STALLED: Duration = Duration::from_secs(15);
 /// Time within which a new subscription takes effect at other nodes ("Delivery" in `docs/promises.md`).
 const TAKES_EFFECT: Duration = Duration::from_millis(50);
 
@@ -182,11 +184,11 @@ impl Group {
         login(mqtt, &self.tenant, Connect::persistent(Level::V5, WORKER))
     }
 
-    /// Connects the worker until no more jobs arrive.
-    fn work(&self, mqtt: SocketAddr) -> io::Result<()> {
+    /// Connects the worker until its queue is empty and no more jobs arrive.
+    fn work(&self, mqtt: SocketAddr, api: SocketAddr) -> io::Result<()> {
         let mut worker = self.connect_worker(mqtt)?;
         let mut busy = Instant::now();
-        while busy.elapsed() < IDLE {
+        while busy.elapsed() < IDLE || busy.elapsed() < STALLED && self.backlog(api, &[WORKER])?.is_some() {
             thread::sleep(Duration::from_millis(20));
             worker.send(&[0xc0, 0])?;
             // The client acknowledges a packet only after this closure has recorded it.
@@ -229,7 +231,7 @@ impl Group {
         site.require(Breach::Lost, TIMEOUT, |site| {
             self.retry(site, move |group, mqtt, api| {
                 let _others = others(group, mqtt)?;
-                group.work(mqtt)?;
+                group.work(mqtt, api)?;
                 let (backlog, tally) = (group.backlog(api, members)?, group.tally());
                 let missing = tally.acknowledged.iter().filter(|job| !tally.deliveries.contains_key(*job)).count();
                 Ok(backlog.or_else(|| (missing > 0).then(|| format!("{missing} QoS 2 jobs have reached no member"))))

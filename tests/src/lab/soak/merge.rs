@@ -1,14 +1,13 @@
 //! Merges a second cluster into that of the run. It has one node, with sessions in a single range.
 
-use super::accounting::SETTLES;
 use super::site::Site;
 use crate::Client;
 use crate::lab::cluster::Range;
 use crate::lab::findings::Breach;
 use crate::wire::{Connect, Level};
+use std::io;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
-use std::{io, thread};
 
 /// Enough sessions to have one in most ranges.
 const SESSIONS: usize = 8;
@@ -44,11 +43,13 @@ pub(super) fn add_cluster(site: &mut Site<'_>) -> io::Result<()> {
     site.until_healthy()?;
     site.load.direct_to(&site.members);
     site.insist_at(node, &["archive", "import"])?;
-    site.require(Breach::Lost, SETTLES, |site| {
-        let topic = topic.clone();
-        let empty = site.retry(move |mqtt, _| count_empty(mqtt, &topic))?;
-        Ok((empty > 0).then(|| format!("after a merge, {empty} sessions of the archived cluster lack their message")))
-    })?;
+    for id in ids(&topic) {
+        let client = id.clone();
+        if let Err(error) = site.retry(move |mqtt, _| peek(mqtt, &client)) {
+            site.load.report(Breach::Lost, format!("after a merge, the archived session {id} has no message: {error}"));
+            return site.turn();
+        }
+    }
     site.retry(move |mqtt, _| {
         ids(&topic).iter().try_for_each(|id| Client::connect(mqtt, &Connect::clean(Level::V5, id))?.disconnect())
     })
@@ -84,14 +85,9 @@ fn fill(mqtt: SocketAddr, topic: &str) -> io::Result<()> {
     }
 }
 
-/// Returns the number of sessions that deliver no message. The messages stay queued.
-fn count_empty(mqtt: SocketAddr, topic: &str) -> io::Result<usize> {
-    let mut clients = Vec::new();
-    for id in ids(topic) {
-        let mut client = Client::connect(mqtt, &Connect::persistent(Level::V5, &id))?;
-        client.leave_messages_queued();
-        clients.push(client);
-    }
-    thread::sleep(Duration::from_millis(400));
-    clients.iter_mut().map(|client| client.drain().map(|messages| usize::from(messages.is_empty()))).sum()
+/// Waits for the first message of a session, which stays queued.
+fn peek(mqtt: SocketAddr, id: &str) -> io::Result<()> {
+    let mut client = Client::connect(mqtt, &Connect::persistent(Level::V5, id))?;
+    client.leave_messages_queued();
+    client.message().map(drop)
 }
