@@ -16,13 +16,15 @@ fn three<'n>(net: &'n Net, directory: &Path) -> io::Result<Cluster<'n>> {
     Cluster::start(net, setup, directory, LIMIT)
 }
 
-/// Repeats a command on a node until each store has `count` voters.
+/// Repeats a command on a node until each store has a leader and `count` voters, and has finished changing them.
 fn until_voters(cluster: &Cluster<'_>, node: usize, count: usize, command: &[&str]) -> io::Result<()> {
     wait_until("each store has the expected voters", LIMIT, || {
         cluster.run(node, command)?;
         let stores = cluster.json(node, "/cluster")?["stores"].take();
-        let voters = |store: usize| stores[store]["ranges"][0]["voters"].as_array().map(Vec::len);
-        Ok((0..STORES.len()).all(|store| voters(store) == Some(count)))
+        Ok((0..STORES.len()).map(|store| &stores[store]["ranges"][0]).all(|range| {
+            let is_settled = range["available"] == true && !range["why"].to_string().contains("a change of membership");
+            is_settled && range["voters"].as_array().map(Vec::len) == Some(count)
+        }))
     })
 }
 
