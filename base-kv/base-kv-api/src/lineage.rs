@@ -14,6 +14,8 @@ pub struct OtherLineage {
     pub range: RangeId,
     /// The leader of the range in the other cluster, and its node.
     pub leader: (ReplicaId, NodeId),
+    /// The other voters and learners of that range whose nodes are alive, each with its node.
+    pub followers: Vec<(ReplicaId, NodeId)>,
 }
 
 /// The reaction of a node when its cluster has found another cluster that has its own data for the same ranges.

@@ -1,8 +1,9 @@
 //! Detects that two clusters created the same range separately.
 
 use crate::view::{current_epoch, is_alive, leaders, replicas};
-use base_kv_api::OtherLineage;
-use base_kv_api::balance::Landscape;
+use base_kv_api::balance::{Landscape, ReplicaView};
+use base_kv_api::{OtherLineage, ReplicaId};
+use base_types::NodeId;
 
 /// Returns a range that exists twice, because this node's cluster and another one created it separately before their
 /// nodes found each other. Returns `None` if there is no such range, or if it has no leader in the other cluster. Of
@@ -19,9 +20,17 @@ pub fn other_lineage(landscape: &Landscape) -> Option<OtherLineage> {
             mine: mine.range,
             range: other.range,
             leader: (other.replica, *node),
+            followers: live_followers(landscape, other),
         })
     });
     met.min_by_key(|met| met.range.lineage)
+}
+
+fn live_followers(landscape: &Landscape, leader: &ReplicaView) -> Vec<(ReplicaId, NodeId)> {
+    let members = leader.voters.iter().chain(&leader.learners).map(|(replica, home)| (*replica, *home));
+    members
+        .filter(|(replica, home)| *replica != leader.replica && landscape.nodes.get(home).is_some_and(is_alive))
+        .collect()
 }
 
 /// Returns whether a live node has a replica of a range that exists twice, in the other cluster than this node's. Unlike

@@ -90,7 +90,7 @@ impl Halves {
         };
         until("the other half has a leader", || led().is_some()).await;
         let (home, view) = led().unwrap();
-        OtherLineage { mine, range: view.range, leader: (view.replica, NodeId(home as u64 + 1)) }
+        OtherLineage { mine, range: view.range, leader: (view.replica, NodeId(home as u64 + 1)), followers: Vec::new() }
     }
 
     async fn meet(&self, node: usize) -> Result<Met, ExecuteError> {
@@ -356,5 +356,49 @@ async fn a_node_accepts_no_replica_of_another_cluster_although_it_lacks_that_ran
     let added = cluster.execute(1, with_learner(0)(&cluster.node(1).replicas("inbox")[0]).unwrap()).await;
     assert!(matches!(added, Err(ExecuteError::Node { .. })), "{added:?}");
     assert_eq!(cluster.node(0).replicas("inbox").len(), 1);
+    cluster.shutdown().await;
+}
+
+/// Starts two clusters. The first has the ranges 2 and 3 on node 0, and only range 2 on node 1. The second is node 2,
+/// which has only metadata. Returns the first cluster's range 3 too.
+async fn spread_and_single() -> (Cluster, crate::Range) {
+    let cluster = Cluster::with_range(3, SOON, 2).await;
+    let spec = RangeSpec { store: "inbox", id: 3 };
+    cluster.node(0).register(spec, Box::new(Journal)).unwrap();
+    cluster.execute(0, Command::CreateRanges { ids: [2, 3].into() }).await.unwrap();
+    cluster.execute(2, Command::CreateRanges { ids: [2].into() }).await.unwrap();
+    cluster.node(2).count_as_metadata("inbox", || true);
+    let hidden = cluster.node(0).client(spec);
+    for range in [cluster.range(0), cluster.range(2), &hidden] {
+        soon(range.ready()).await;
+    }
+    cluster.execute(0, with_learner(1)(&range_2(&cluster, 0)).unwrap()).await.unwrap();
+    until("node 1 knows the members", || cluster.node(1).replicas("inbox").iter().any(|it| !it.learners.is_empty()))
+        .await;
+    (cluster, hidden)
+}
+
+fn range_2(cluster: &Cluster, node: usize) -> ReplicaView {
+    cluster.node(node).replicas("inbox").into_iter().find(|view| view.range.id == 2).unwrap()
+}
+
+/// Lets `node` meet the cluster of `others`, the first of which is reported as the leader of range 2.
+async fn meet_range_2(cluster: &Cluster, node: usize, others: &[usize]) -> Result<Met, ExecuteError> {
+    let member = |at: &usize| (range_2(cluster, *at).replica, NodeId(*at as u64 + 1));
+    let other = OtherLineage {
+        mine: range_2(cluster, node).range,
+        range: range_2(cluster, others[0]).range,
+        leader: member(&others[0]),
+        followers: others[1..].iter().map(member).collect(),
+    };
+    soon(cluster.node(node).meet(&other)).await
+}
+
+#[tokio::test(start_paused = true)]
+async fn data_counts_in_a_range_that_the_leader_of_the_other_cluster_lacks() {
+    let (cluster, hidden) = spread_and_single().await;
+    soon(hidden.mutate(command(1))).await.unwrap();
+    assert_eq!(meet_range_2(&cluster, 1, &[2]).await.unwrap(), Met::GoesOn);
+    assert_eq!(meet_range_2(&cluster, 2, &[1, 0]).await.unwrap(), Met::GaveWay);
     cluster.shutdown().await;
 }

@@ -1,7 +1,7 @@
 //! Decides which data is kept when two clusters that were created separately find each other. Each of them has its own
 //! data for the same stores.
 //!
-//! Each node decides for itself. It compares its ranges with those of a node that leads a range of the other cluster:
+//! Each node decides for itself. No node has to hold all ranges, so it asks the nodes of both clusters what they have:
 //!
 //! - Sessions and retained messages outrank metadata such as users, which outranks nothing. If its own cluster has the
 //!   lower [`Rank`], the node joins the other cluster. If both are empty, the cluster with the larger random ID
@@ -30,6 +30,7 @@ use base_rpc::{Lane, Service};
 use base_types::NodeId;
 use base_types::wire::{Reader, WireError, put_prefixed, put_varint};
 use bytes::{BufMut, BytesMut};
+use futures_util::future::join_all;
 use std::cmp::Ordering;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -200,8 +201,7 @@ impl super::Host {
     /// As [`Self::meet`].
     pub async fn meet_ranked(&self, other: &OtherLineage, precedence: Ordering) -> Result<Met, ExecuteError> {
         let inner = &self.inner;
-        let theirs = inner.ask_sides(other.leader, other.mine, other.range).await?;
-        let pairs = inner.pairs(&theirs);
+        let (pairs, theirs) = inner.ask_other_cluster(other).await?;
         let Some((first, successor)) = pairs.first() else { return Ok(Met::GoesOn) };
         let smaller = first.range.lineage < successor.lineage;
         let is_mine = |side: &&LineageReplica| {
@@ -252,8 +252,7 @@ impl super::Host {
     /// then, except that the ranges of this cluster accept no new data for a few seconds.
     pub async fn leave_lineage(&self, other: &OtherLineage) -> Result<Vec<ReplicaId>, ExecuteError> {
         let inner = &self.inner;
-        let theirs = inner.ask_sides(other.leader, other.mine, other.range).await?;
-        let pairs = inner.pairs(&theirs);
+        let (pairs, _) = inner.ask_other_cluster(other).await?;
         for (replica, successor) in &pairs {
             inner.announce_winner(replica, *successor).await;
         }
@@ -271,10 +270,31 @@ impl super::Host {
 }
 
 impl Inner {
+    /// Asks the nodes of the other cluster for their replicas, and returns these after the [pairs](Self::pairs). Only
+    /// the leader has to answer.
+    async fn ask_other_cluster(&self, other: &OtherLineage) -> Result<(Vec<Pair>, Vec<LineageReplica>), ExecuteError> {
+        let leader = self.ask_sides(other.leader, other.mine, other.range);
+        let followers = join_all(other.followers.iter().map(|it| self.ask_sides(*it, other.mine, other.range)));
+        let (leader, followers) = tokio::join!(leader, followers);
+        let mut theirs = leader?;
+        let mut pairs = self.pairs(&theirs);
+        for sides in followers.into_iter().flatten() {
+            // A follower may have left that cluster already.
+            if sides.iter().any(|side| !side.left && is_same_cluster(side.range, other.range)) {
+                theirs.extend(sides);
+            }
+        }
+        // The node of the leader may have no range of a store that is spread over several ones.
+        if pairs.is_empty() {
+            pairs = self.pairs(&theirs);
+        }
+        Ok((pairs, theirs))
+    }
+
     /// Pairs each replica on this node with the range that the other cluster has created for the same store. If only
     /// one of the clusters has spread the store over several ranges, or the other node lacks the range, any range of
-    /// the store will do. Leaves out ranges that both clusters have in common. Returns no pairs if this node, or the
-    /// node that sent `theirs`, lacks a store, because a node joins another cluster with all its stores at once.
+    /// the store will do. Leaves out ranges that both clusters have in common. Returns no pairs if this node or
+    /// `theirs` lacks a store, because a node joins another cluster with all its stores at once.
     fn pairs(&self, theirs: &[LineageReplica]) -> Vec<Pair> {
         let clients: Vec<_> = self.clients.lock().values().cloned().collect();
         let mut missing: BTreeSet<&str> = clients.iter().map(|client| client.spec.store).collect();
@@ -332,7 +352,7 @@ impl Inner {
                 }
             }
         }
-        futures_util::future::join_all(asked).await.into_iter().filter_map(Result::ok).flatten().collect()
+        join_all(asked).await.into_iter().filter_map(Result::ok).flatten().collect()
     }
 
     /// Returns the replicas that this node uses, and those that it gave up for the data of another cluster.
@@ -387,7 +407,7 @@ impl Inner {
             put_range(&mut body, &successor);
             self.shared.network.ask(node, Lane::Bulk, Service::REPLICA, body.freeze(), ASK_DEADLINE)
         });
-        for error in futures_util::future::join_all(told).await.into_iter().filter_map(Result::err) {
+        for error in join_all(told).await.into_iter().filter_map(Result::err) {
             tracing::warn!(store = replica.store, range = %replica.range, %error, "could not notify another node that an operator is archiving the data of this cluster; the archive may lack messages that the other node still accepts");
         }
     }

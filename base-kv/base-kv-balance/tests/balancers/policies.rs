@@ -800,11 +800,19 @@ fn a_node_that_refuses_is_left_alone_for_a_while() {
 }
 
 #[test]
+fn another_lineage_is_reported_with_its_live_followers() {
+    let mut landscape = with_range(range(5, &[1], &[]), RangeId { lineage: 3, ..RANGE }, &[2, 3, 4], &[5]);
+    node(&mut landscape, 4).liveness = Liveness::Dead(Duration::ZERO);
+    assert_eq!(other_lineage(&landscape).unwrap().followers, [(on(3), NodeId(3)), (on(5), NodeId(5))]);
+}
+
+#[test]
 fn each_of_two_lineages_sees_the_other_one_and_no_balancer_touches_it() {
     let small = RangeId { lineage: 3, ..RANGE };
     let landscape = with_range(range(2, &[1], &[]), small, &[2], &[]);
     let winner = Landscape { me: NodeId(2), ..landscape.clone() };
-    let other = |mine, range, node| Some(OtherLineage { mine, range, leader: (on(node), NodeId(node)) });
+    let other =
+        |mine, range, node| Some(OtherLineage { mine, range, leader: (on(node), NodeId(node)), followers: Vec::new() });
     assert_eq!(other_lineage(&landscape), other(RANGE, small, 2));
     assert_eq!(other_lineage(&winner), other(small, RANGE, 1));
     assert_eq!(other_lineage(&range(2, &[1, 2], &[])), None);
