@@ -402,3 +402,23 @@ async fn data_counts_in_a_range_that_the_leader_of_the_other_cluster_lacks() {
     assert_eq!(meet_range_2(&cluster, 2, &[1, 0]).await.unwrap(), Met::GaveWay);
     cluster.shutdown().await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_node_does_not_give_way_while_no_replica_of_a_range_of_its_cluster_answers() {
+    let (mut cluster, hidden) = spread_and_single().await;
+    soon(hidden.mutate(command(1))).await.unwrap();
+    drop(hidden);
+    cluster.kill(0).await;
+    let met = meet_range_2(&cluster, 1, &[2]).await;
+    assert!(matches!(met, Err(ExecuteError::Node { node: NodeId(1), .. })), "{met:?}");
+    assert_eq!(cluster.node(1).replicas("inbox").len(), 1);
+    cluster.shutdown().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_node_gives_way_without_a_member_if_it_knows_that_all_ranges_are_empty() {
+    let (mut cluster, _) = spread_and_single().await;
+    cluster.kill(1).await;
+    assert_eq!(meet_range_2(&cluster, 0, &[2]).await.unwrap(), Met::GaveWay);
+    cluster.shutdown().await;
+}

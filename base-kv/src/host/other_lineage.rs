@@ -177,6 +177,16 @@ fn is_same_cluster(a: RangeId, b: RangeId) -> bool {
     if a.id == b.id { a.lineage == b.lineage } else { a.shares_cluster_with(b) }
 }
 
+/// Returns whether `replicas` include some, but not all ranges of a store that is spread over several ones.
+fn lacks_range<'a>(replicas: impl Iterator<Item = &'a LineageReplica>) -> bool {
+    let known: BTreeSet<(&str, u64)> = replicas.map(|replica| (replica.store.as_str(), replica.range.id)).collect();
+    known.iter().filter(|(_, id)| *id != 0).any(|(store, id)| {
+        // Eight ranges have the numbers 8 to 15.
+        let count = 1_u64 << id.ilog2();
+        (count..2 * count).any(|sibling| !known.contains(&(*store, sibling)))
+    })
+}
+
 impl super::Host {
     /// Makes `store` count as one with [metadata](base_kv_api::Coproc::holds_metadata) while `exists` returns true.
     /// This is meant for metadata that the node keeps outside the store. `exists` may block. Call it before
@@ -210,7 +220,8 @@ impl super::Host {
         };
         let mut ours = inner.sides().await?;
         ours.retain(|side| !side.left);
-        ours.extend(inner.ask_members(&pairs).await);
+        let (answers, unanswered) = inner.ask_members(&pairs).await;
+        ours.extend(answers);
         // If the first release has begun to merge a range into the other cluster, the range stores nothing new any
         // more, so it counts as archived.
         let merged = pairs.iter().any(|(replica, _)| replica.machine.successor().is_some());
@@ -219,11 +230,18 @@ impl super::Host {
         let is_theirs = |side: &&LineageReplica| {
             pairs.iter().any(|(replica, other)| replica.store == side.store && is_same_cluster(*other, side.range))
         };
+        // Once a member has joined the other cluster, the rest has to follow, and ranges disappear with their nodes.
+        let has_begun = ours.iter().filter(is_theirs).any(|side| !side.left);
+        let unanswered = unanswered.filter(|_| !has_begun && lacks_range(ours.iter().filter(is_mine)));
         let ours = Side::of(ours.iter().filter(is_mine));
         let theirs = Side::of(theirs.iter().filter(is_theirs).filter(|side| !side.left));
         match decision(left, ours, theirs, smaller) {
             LineageDecision::GoOn => Ok(Met::GoesOn),
             LineageDecision::GiveWay => {
+                // The range that no node has reported may have data.
+                if let Some(error) = unanswered {
+                    return Err(error);
+                }
                 let at_most = if theirs.rank == Rank::Data { Rank::Metadata } else { Rank::Nothing };
                 inner.leave(pairs, at_most, Cause::Outranked).await.map(|_| Met::GaveWay)
             }
@@ -341,8 +359,8 @@ impl Inner {
     }
 
     /// Asks all other nodes that have replicas of the ranges in `pairs` which replicas they have, and whether these
-    /// replicas contain data. Returns the answers that arrive.
-    async fn ask_members(&self, pairs: &[Pair]) -> Vec<LineageReplica> {
+    /// replicas contain data. Returns the answers that arrive, and the error of a node that has not answered.
+    async fn ask_members(&self, pairs: &[Pair]) -> (Vec<LineageReplica>, Option<ExecuteError>) {
         let mut nodes = BTreeSet::new();
         let mut asked = Vec::new();
         for (replica, _) in pairs {
@@ -352,7 +370,14 @@ impl Inner {
                 }
             }
         }
-        join_all(asked).await.into_iter().filter_map(Result::ok).flatten().collect()
+        let (mut sides, mut unanswered) = (Vec::new(), None);
+        for answer in join_all(asked).await {
+            match answer {
+                Ok(answer) => sides.extend(answer),
+                Err(error) => unanswered = Some(error),
+            }
+        }
+        (sides, unanswered)
     }
 
     /// Returns the replicas that this node uses, and those that it gave up for the data of another cluster.
