@@ -82,6 +82,8 @@ const WILL_RULES: u8 = 33;
 const LOSSLESS: u8 = 34;
 /// [`ASSIGN`] for a [`Giver::Connected`].
 const ASSIGN_CONNECTED: u8 = 35;
+/// [`ASSIGN`] that also assigns a number to the message, as [`ASSIGN_CONNECTED`] does.
+const ASSIGN_ENDED: u8 = 36;
 
 /// First format version of the Raft log with [`DEFER_WILLS`] and [`RESUME_EXPIRY`].
 pub(crate) const RESTORE_END_FORMAT: u32 = 5;
@@ -103,7 +105,7 @@ pub(crate) const FREEING_FORMAT: u32 = 5;
 pub(crate) const EXTENDED_FORMAT: u32 = 5;
 /// First format version of the Raft log with [`WILL_RULES`].
 pub(crate) const WILL_RULES_FORMAT: u32 = 5;
-/// First format version of the Raft log with commands of a [`Giver::Connected`].
+/// First format version of the Raft log with [`ASSIGN_ENDED`], and with commands of a [`Giver::Connected`].
 pub(crate) const GIVING_FORMAT: u32 = 5;
 
 /// Decoded command that changes persistent sessions.
@@ -239,6 +241,8 @@ pub(crate) enum Command {
         seq: u64,
         gone: u64,
         receiver: Option<InboxReceiver>,
+        /// Whether a new choice gets a number, see [`crate::schema::assigned::Assignment::number`].
+        is_numbered: bool,
     },
     /// Forgets messages from sessions in other ranges that have ended.
     Forget {
@@ -644,8 +648,9 @@ impl Command {
             SWEEP => Self::Sweep { incarnation: r.varint()?, max: r.varint()? },
             NUMBER => Self::Number(read_number(None, &mut r)?),
             NUMBER_RECOVERED => Self::Number(read_number(Some(WallMs(r.varint()?)), &mut r)?),
-            ASSIGN => read_assign(Giver::Ended(r.varint()?), &mut r)?,
-            ASSIGN_CONNECTED => read_assign(Giver::Connected(read_version(&mut r)?), &mut r)?,
+            ASSIGN => read_assign(Giver::Ended(r.varint()?), false, &mut r)?,
+            ASSIGN_ENDED => read_assign(Giver::Ended(r.varint()?), true, &mut r)?,
+            ASSIGN_CONNECTED => read_assign(Giver::Connected(read_version(&mut r)?), true, &mut r)?,
             FORGET => Self::Forget { sources: read_forget(&mut r)? },
             LOSSLESS => Self::Lossless(Lossless::decode(&mut r)?),
             STEP => {
@@ -670,7 +675,10 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_bytes_are_read_or_refused(kind in 0u8..=LOSSLESS, bytes in prop::collection::vec(any::<u8>(), 0..64)) {
+        fn any_bytes_are_read_or_refused(
+            kind in 0u8..=ASSIGN_ENDED,
+            bytes in prop::collection::vec(any::<u8>(), 0..64),
+        ) {
             let mut command = vec![FORMAT, kind];
             command.extend(bytes);
             let _ = Command::decode(command.into());

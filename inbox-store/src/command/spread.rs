@@ -2,8 +2,8 @@
 
 use super::insert::content_tag;
 use super::{
-    ASSIGN, ASSIGN_CONNECTED, Command, FORGET, NUMBER, NUMBER_RECOVERED, begin, put_version, read_list, read_packet_id,
-    read_version,
+    ASSIGN, ASSIGN_CONNECTED, ASSIGN_ENDED, Command, FORGET, NUMBER, NUMBER_RECOVERED, begin, put_version, read_list,
+    read_packet_id, read_version,
 };
 use crate::schema::assigned::{put_receiver, put_receivers, read_receiver, read_receivers};
 use crate::schema::source::SourceKind;
@@ -74,9 +74,15 @@ pub(super) fn read_number(recovered_at: Option<WallMs>, r: &mut Reader) -> Resul
 }
 
 /// Encodes the command that chooses the receiver of a message that a session gives away, unless one was chosen before.
-/// The earlier choice does not count if it was the session with the number `gone`.
-pub(crate) fn assign(giver: Giver, seq: u64, receiver: Option<&InboxReceiver>, gone: u64) -> Bytes {
-    let mut out = begin(if matches!(giver, Giver::Ended(_)) { ASSIGN } else { ASSIGN_CONNECTED }, 64);
+/// The earlier choice does not count if it was the session with the number `gone`. `is_upgraded` tells whether
+/// [`super::GIVING_FORMAT`] may be written.
+pub(crate) fn assign(giver: Giver, seq: u64, receiver: Option<&InboxReceiver>, gone: u64, is_upgraded: bool) -> Bytes {
+    let kind = match giver {
+        Giver::Connected(_) => ASSIGN_CONNECTED,
+        Giver::Ended(_) if is_upgraded => ASSIGN_ENDED,
+        Giver::Ended(_) => ASSIGN,
+    };
+    let mut out = begin(kind, 64);
     put_giver(&mut out, giver);
     [seq, gone].into_iter().for_each(|number| put_varint(&mut out, number));
     receiver.into_iter().for_each(|receiver| put_receiver(&mut out, receiver));
@@ -91,10 +97,10 @@ pub(super) fn put_giver(out: &mut impl BufMut, giver: Giver) {
     }
 }
 
-pub(super) fn read_assign(giver: Giver, r: &mut Reader) -> Result<Command, WireError> {
+pub(super) fn read_assign(giver: Giver, is_numbered: bool, r: &mut Reader) -> Result<Command, WireError> {
     let (seq, gone) = (r.varint()?, r.varint()?);
     let receiver = if r.is_empty() { None } else { Some(read_receiver(r)?) };
-    Ok(Command::Assign { giver, seq, gone, receiver })
+    Ok(Command::Assign { giver, seq, gone, receiver, is_numbered })
 }
 
 /// Encodes the command that forgets messages from sessions that have ended. A source that has sent later messages since

@@ -154,7 +154,8 @@ impl SessionRange {
         receiver: Option<&InboxReceiver>,
         gone: u64,
     ) -> InboxFuture<Assigned> {
-        self.send(command::assign(giver, seq, receiver, gone), reply::read_assigned)
+        let is_upgraded = self.range.may_write(command::GIVING_FORMAT);
+        self.send(command::assign(giver, seq, receiver, gone, is_upgraded), reply::read_assigned)
     }
 
     /// Forgets messages from sessions in other ranges that have ended.

@@ -22,9 +22,10 @@ pub(crate) const TAKEN: &[u8] = &[0];
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Assignment {
     pub(crate) receiver: InboxReceiver,
-    /// Number by which the receiver's range recognizes the message, if a connection has made the choice. A session
-    /// that lives on gives messages away without end and in any order. These numbers ascend, so that range can forget
-    /// the old ones.
+    /// Number by which the receiver's range recognizes the message. The message's number in the queue can't serve,
+    /// because a recovery may use it again, and a session that lives on gives messages away in any order. These numbers
+    /// contain the time and ascend, so that range can forget the old ones. `None` before
+    /// [`crate::command::GIVING_FORMAT`].
     pub(crate) number: Option<u64>,
 }
 

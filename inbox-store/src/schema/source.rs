@@ -19,9 +19,10 @@ pub(crate) enum SourceKind {
     Published = 0,
     /// The message is a will of the session.
     Will = 1,
-    /// The message was still queued when the session ended.
+    /// The session ended, and the message has the number that it had in the queue. Only for choices from before
+    /// [`crate::command::GIVING_FORMAT`].
     Left = 2,
-    /// A connection of the session gave the message away. Needs [`crate::command::GIVING_FORMAT`].
+    /// The session gave the message away, while connected or after its end. Needs [`crate::command::GIVING_FORMAT`].
     Given = 3,
 }
 

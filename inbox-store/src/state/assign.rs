@@ -19,6 +19,7 @@ impl State {
         (giver, seq): (Giver, u64),
         receiver: Option<InboxReceiver>,
         gone: u64,
+        is_numbered: bool,
         space: &mut dyn KvSpace,
     ) -> Result<Bytes, KvError> {
         if self.is_fenced(giver) {
@@ -33,7 +34,7 @@ impl State {
         let chosen = match (known.flatten(), receiver) {
             (Some(known), _) if known.receiver.incarnation != gone => known,
             (_, Some(receiver)) => {
-                let number = matches!(giver, Giver::Connected(_)).then(|| self.allot(cx, None, space).incarnation);
+                let number = is_numbered.then(|| self.allot(cx, None, space).incarnation);
                 let chosen = Assignment { receiver, number };
                 space.put(&key, &assigned::encode(&chosen));
                 self.inboxes.get_mut(&incarnation).into_iter().for_each(|inbox| inbox.leaving.insert(seq, number));

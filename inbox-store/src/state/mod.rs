@@ -242,7 +242,9 @@ impl State {
             Command::SettleEnded { incarnations } => self.settle_ended(&incarnations, space),
             Command::Sweep { incarnation, max } => self.sweep(incarnation, max, space),
             Command::Number(command) => self.number(cx, &command, space),
-            Command::Assign { giver, seq, gone, receiver } => self.assign(cx, (giver, seq), receiver, gone, space),
+            Command::Assign { giver, seq, gone, receiver, is_numbered } => {
+                self.assign(cx, (giver, seq), receiver, gone, is_numbered, space)
+            }
             Command::Forget { sources } => Ok(self.forget(&sources, space)),
             Command::Lossless(period) => Ok(self.note_lossless(period, space)),
             Command::Step { attempt, step, value } => self.step(cx, attempt, step, value, space),

@@ -3,7 +3,7 @@
 
 use super::forget::Forgetting;
 use super::store_test::{filter, payloads, settle, with_will};
-use crate::command::client_tag;
+use crate::command::{Source, client_tag};
 use crate::schema::KeyKind;
 use crate::testing::{LIMITS, START, attach, client, inbox, insert, message, to};
 use crate::{
@@ -21,6 +21,7 @@ use inbox_api::{
 };
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
+use std::time::Duration;
 
 const NODES: usize = 2;
 const ID: PacketId = PacketId::new(9).unwrap();
@@ -100,7 +101,11 @@ fn receivers(sessions: &[Connected]) -> Vec<InboxReceiver> {
 
 impl Cluster {
     fn new() -> Self {
-        let clock: Arc<dyn Clock> = Arc::new(ManualClock::new(START));
+        Self::with_clock(Arc::new(ManualClock::new(START)))
+    }
+
+    fn with_clock(clock: Arc<ManualClock>) -> Self {
+        let clock: Arc<dyn Clock> = clock;
         let (fates, lineage) = (Arc::new(AtomicU64::new(0)), Arc::new(OnceLock::new()));
         let (mut groups, mut handles) = (Vec::new(), vec![Vec::new(); NODES]);
         for _ in 0..RANGES {
@@ -512,6 +517,33 @@ async fn a_message_that_an_ended_session_left_goes_to_one_other_session_whatever
             assert_eq!(cluster.count_keys(KeyKind::Assigned), 0);
         }
     }
+}
+
+#[tokio::test]
+async fn an_ended_session_gives_new_messages_away_although_a_recovery_has_reused_their_numbers() {
+    // Range 4 has two histories: the one that a recovery loses, and the one that continues.
+    let clock = Arc::new(ManualClock::new(WallMs(1_800_000_000_000)));
+    let [lost, recovered] = std::array::from_fn(|_| Cluster::with_clock(Arc::clone(&clock)));
+    let sessions = lost.sessions(&[4, 6], None).await;
+    assert_eq!(recovered.sessions(&[4, 6], None).await, sessions);
+    let (old, members) = (&sessions[0], &sessions[1..]);
+    let queue_and_end = async |cluster: &Cluster| {
+        clock.advance(Duration::from_secs(1));
+        let chosen = InboxReceiver { groups: crate::testing::groups(1), ..old.0.clone() };
+        cluster.stores[1].insert(insert(b"left", vec![chosen])).await.unwrap();
+        let end = Attach { clean_start: true, node: run(1), ..attach(old.0.client.as_str(), 0) };
+        cluster.stores[1].attach(end).await.unwrap();
+        hand_on(cluster, old, 1, members).await;
+    };
+    queue_and_end(&lost).await;
+
+    // Range 6 loses nothing, so it remembers the message.
+    let (incarnation, kind, number) = lost.stores[1].ranges().all()[6].sources()[0];
+    let (before, source) = (insert(b"lost", receivers(members)), Source { incarnation, kind, number, settled: 0 });
+    recovered.stores[1].ranges().all()[6].insert_from(before, source).await.unwrap();
+    queue_and_end(&recovered).await;
+    assert_eq!(recovered.queues(members).await, [[b"lost", b"left"]]);
+    recovered.check();
 }
 
 #[tokio::test]
