@@ -18,7 +18,7 @@ pub mod units;
 pub mod wire;
 
 pub use chain::Chain;
-pub use client::{ClientKey, ConnectionOrder};
+pub use client::{ClientKey, ConnectionOrder, INCARNATION_EPOCH, INCARNATIONS_PER_MS};
 pub use clock::{Clock, ManualClock, SystemClock, WallMs};
 pub use id::{ClientId, IdError, Incarnation, NodeId, NodeIncarnation, NodeRun, TenantId};
 pub use message::Message;

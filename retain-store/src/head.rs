@@ -60,7 +60,7 @@ impl Head {
     pub(crate) fn is_later_than(&self, other: &Self) -> bool {
         let (Some(own), Some(others)) = (self.sent, other.sent) else { return false };
         let same = self.publisher.is_some() && self.publisher == other.publisher;
-        match own.from.partial_cmp(&others.from).filter(|_| same) {
+        match own.from.compare(others.from).filter(|_| same) {
             Some(order) => order == Ordering::Greater,
             None => u128::from(own.at.since(others.at)) > CLEARLY_LATER.as_millis(),
         }

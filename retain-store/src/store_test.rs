@@ -4,7 +4,7 @@ use super::*;
 use crate::RetainCoproc;
 use crate::testing::{live, message, of, tenant};
 use base_kv_api::testing::{MemGroup, MemRange};
-use base_types::{ManualClock, WallMs};
+use base_types::{INCARNATION_EPOCH, INCARNATIONS_PER_MS, ManualClock, WallMs};
 use std::time::Duration;
 
 fn store(config: RetainConfig) -> (RetainStore, MemRange, Arc<ManualClock>) {
@@ -334,6 +334,25 @@ async fn what_comes_too_late_replaces_nothing_newer() {
     let later = Duration::from_secs(2);
     assert_eq!(overtaken(set("c", "old"), set("d", "new"), later).await, ["new"]);
     assert!(overtaken(set("c", "old"), set("d", ""), later).await.is_empty());
+}
+
+#[tokio::test]
+async fn a_client_that_resumes_an_older_session_replaces_the_message_of_a_lost_one() {
+    let (store, ..) = store(RetainConfig::default());
+    let set =
+        async |payload, from| store.retain(&tenant("t"), Arc::new(of("c", message("a", payload, None))), from).await;
+    let connection = |created_ms: u64, connected_ms: u64| ConnectionOrder {
+        incarnation: created_ms << INCARNATIONS_PER_MS,
+        number: INCARNATION_EPOCH.0 + connected_ms,
+    };
+    set("lost", connection(20_000, 21_000)).await.unwrap();
+    // The number of the last connection before the new session can be a little ahead of its time.
+    for earlier in [connection(10_000, 15_000), connection(10_000, 20_255)] {
+        assert_eq!(set("delayed will", earlier).await, Err(RetainError::Outdated));
+    }
+    assert_eq!(set("resumed", connection(10_000, 30_000)).await, Ok(()));
+    assert_eq!(set("delayed will", connection(10_000, 15_000)).await, Err(RetainError::Outdated));
+    assert_eq!(payloads(&store, "a"), ["resumed"]);
 }
 
 #[tokio::test]

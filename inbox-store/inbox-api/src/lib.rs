@@ -20,9 +20,8 @@ pub use groups::{GroupId, Groups, copy_number, seq_of_copy};
 pub use listener::{AttachError, InboxError, InboxFuture, InboxListener, SubscriptionPage};
 pub use state::{
     Adopts, Attach, Attached, ChosenMembers, Commit, Detach, DropCause, Entry, Freeing, FullPolicy, Giver,
-    INCARNATION_EPOCH, INCARNATIONS_PER_MS, InboxReceiver, InboxStats, InboxSummary, Insert, InsertOutcome, LeftBehind,
-    Origin, Ownership, PACKET_IDS, QueueFill, QueueLimits, SessionRules, SessionVersion, SubscriptionCount,
-    packet_id_of,
+    InboxReceiver, InboxStats, InboxSummary, Insert, InsertOutcome, LeftBehind, Origin, Ownership, PACKET_IDS,
+    QueueFill, QueueLimits, SessionRules, SessionVersion, SubscriptionCount, packet_id_of,
 };
 pub use view::InboxView;
 pub use will::{DEFERRED_SECS, PendingWill, WillFate};

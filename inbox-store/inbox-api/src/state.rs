@@ -25,19 +25,12 @@ pub struct SessionVersion {
     pub attach: u64,
 }
 
-/// Date from which the creation times in session numbers ([`SessionVersion::incarnation`]) are counted: 2024-01-01.
-pub const INCARNATION_EPOCH: WallMs = WallMs(1_704_067_200_000);
-/// Number of low bits in a session number ([`SessionVersion::incarnation`]) that distinguish sessions created in the
-/// same millisecond. The bits above them are the creation time, in milliseconds since [`INCARNATION_EPOCH`]. 16 bits
-/// are enough for 65,536 new sessions in a millisecond.
-pub const INCARNATIONS_PER_MS: u32 = 16;
-
 impl SessionVersion {
     /// Returns when the session was created, by the clock of the leader. The number of a session that an older version
     /// of Hermod created does not contain the time. The result is then meaningless: a time at the beginning of 2024.
     #[must_use]
     pub fn began(self) -> WallMs {
-        WallMs((self.incarnation >> INCARNATIONS_PER_MS).saturating_add(INCARNATION_EPOCH.0))
+        ConnectionOrder::from(self).session_began()
     }
 }
 

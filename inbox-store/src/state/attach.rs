@@ -13,9 +13,12 @@ use crate::schema::{
 };
 use crate::tail::Tail;
 use base_kv_api::{ApplyCx, KvError, KvRead, KvSpace, Visit};
-use base_types::{ClientKey, Incarnation, NodeRun, SubscriptionFilter, SubscriptionOptions, TopicName, WallMs};
+use base_types::{
+    ClientKey, INCARNATION_EPOCH, INCARNATIONS_PER_MS, Incarnation, NodeRun, SubscriptionFilter, SubscriptionOptions,
+    TopicName, WallMs,
+};
 use bytes::Bytes;
-use inbox_api::{Attach, Attached, INCARNATION_EPOCH, INCARNATIONS_PER_MS, SessionVersion, WillFate};
+use inbox_api::{Attach, Attached, SessionVersion, WillFate};
 use std::sync::Arc;
 
 /// Returns whether a connecting client may take over a session that belongs to `owner`.
