@@ -119,7 +119,8 @@ impl Locked<'_> {
             return false;
         }
         let client = ClientKey { tenant: tenant.clone(), client: client.clone() };
-        let is_late = connections.of(&client).is_some_and(|latest| source.connection < latest);
+        let order = connections.of(&client).and_then(|latest| source.connection.compare(latest));
+        let is_late = order.is_some_and(std::cmp::Ordering::is_lt);
         if source.is_recent
             && !is_late
             && let Self::Exclusive(connections) = self
@@ -133,6 +134,7 @@ impl Locked<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use base_types::{INCARNATION_EPOCH, INCARNATIONS_PER_MS};
 
     fn is_late(latest: &LatestConnections, now: Instant, name: &str, number: u64, is_recent: bool) -> bool {
         let source = PublisherConnection { connection: ConnectionOrder { incarnation: 1, number }, is_recent };
@@ -149,6 +151,19 @@ mod tests {
         assert!(!is_late(&latest, now, "a", 2, true), "the later connection continues");
         assert!(!is_late(&latest, now, "a", 3, false));
         assert!(!is_late(&latest, now, "b", 1, false), "other clients are not affected");
+    }
+
+    #[test]
+    fn a_session_that_a_recovery_has_lost_does_not_hold_back_the_resumed_one() {
+        let (latest, now, client) = (LatestConnections::default(), Instant::now(), ClientId::new("a").unwrap());
+        let is_late = |created_ms: u64, connected_ms: u64| {
+            let (incarnation, number) = (created_ms << INCARNATIONS_PER_MS, INCARNATION_EPOCH.0 + connected_ms);
+            let source = PublisherConnection { connection: ConnectionOrder { incarnation, number }, is_recent: true };
+            latest.lock(now, true).is_late(&TenantId::default(), &client, source)
+        };
+        assert!(!is_late(20_000, 20_000));
+        assert!(is_late(10_000, 15_000));
+        assert!(!is_late(10_000, 30_000));
     }
 
     #[test]
