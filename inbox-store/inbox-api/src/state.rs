@@ -533,7 +533,8 @@ pub struct InboxStats {
     pub removed_unread: u64,
     /// Number of unread messages that operators have moved groups past.
     pub skipped_unread: u64,
-    /// Number of messages that could not be refused, although their range lacked a stream for them.
+    /// Number of messages that could not be refused, although their range lacked a stream for them, or that
+    /// were removed with a stream that another one has replaced.
     pub missed_streams: u64,
     /// Number of wills that an import or a restore has dropped, because their clients had returned.
     pub outdated_wills: u64,

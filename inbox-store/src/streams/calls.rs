@@ -61,6 +61,16 @@ impl InboxStore {
 }
 
 impl SessionRange {
+    /// Returns the command that stores a definition. `groups` are those that the stream has in other ranges.
+    fn definition(&self, stream: &Stream, partitions: Vec<u8>, groups: Vec<Group>) -> StreamCommand {
+        let stream = stream.clone();
+        if self.has_details() {
+            StreamCommand::Complete { stream, partitions, groups }
+        } else {
+            StreamCommand::Define { stream, partitions }
+        }
+    }
+
     /// Proposes a command until its outcome is known. Only imports are refused while the disk is full.
     pub(super) async fn change_stream(&self, change: &StreamCommand) -> Result<(), StreamError> {
         let is_import = matches!(change, StreamCommand::Import(_) | StreamCommand::Supplement(_));
@@ -223,8 +233,10 @@ impl<'a> Streams<'a> {
     /// # Errors
     /// Fails if another definition has won, or if the range does not answer.
     pub async fn decide(self, stream: &Stream) -> Result<(), StreamError> {
-        let define = |partitions| StreamCommand::Define { stream: stream.clone(), partitions };
-        self.change(stream, |_, partitions| partitions.contains(&0).then(|| define(partitions))).await
+        self.change(stream, |range, partitions| {
+            partitions.contains(&0).then(|| range.definition(stream, partitions, Vec::new()))
+        })
+        .await
     }
 
     /// Stores a decided definition in all ranges.
@@ -232,7 +244,7 @@ impl<'a> Streams<'a> {
     /// # Errors
     /// Fails if a range has a later definition, or does not answer.
     pub async fn spread(self, stream: &Stream) -> Result<(), StreamError> {
-        self.change(stream, |_, partitions| Some(StreamCommand::Define { stream: stream.clone(), partitions })).await
+        self.change(stream, |range, partitions| Some(range.definition(stream, partitions, Vec::new()))).await
     }
 
     /// Brings the unfinished definitions of a catalog to all ranges, with their groups.
@@ -241,11 +253,8 @@ impl<'a> Streams<'a> {
     /// Fails if a range does not answer.
     pub async fn complete(self, catalog: &Catalog) -> Result<(), InboxError> {
         let complete = async |StreamView { stream, groups, .. }: &StreamView| {
-            let command = |range: &SessionRange, partitions| match (range.has_details(), stream.clone()) {
-                (true, stream) => {
-                    Some(StreamCommand::Complete { stream, partitions, groups: groups.keys().cloned().collect() })
-                }
-                (false, stream) => Some(StreamCommand::Define { stream, partitions }),
+            let command = |range: &SessionRange, partitions| {
+                Some(range.definition(stream, partitions, groups.keys().cloned().collect()))
             };
             match self.change(stream, command).await {
                 // A range has a later definition.

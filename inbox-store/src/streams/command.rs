@@ -87,7 +87,8 @@ pub(crate) enum StreamCommand {
         offset: u64,
     },
     /// Like [`Self::Define`]. If the range lacks the stream, it also gets these groups of the other ranges. They begin
-    /// with its first message, whatever start their workers ask for.
+    /// with its first message, whatever start their workers ask for. Another stream with this name stays as a copy if
+    /// it has messages.
     Complete {
         stream: Stream,
         partitions: Vec<u8>,

@@ -11,6 +11,7 @@ use crate::schema::{KeyKind, all_below, below};
 use crate::state::{Home, each};
 use base_kv_api::{ApplyCx, KvError, KvRead, KvSpace};
 use base_types::{ClientId, NodeRun, TenantId, WallMs};
+use inbox_api::RANGES;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -114,9 +115,11 @@ impl StreamsState {
         }
     }
 
-    /// Returns whether the range can't store the messages of a stream, although it does not know it to be deleted.
+    /// Returns whether the range can't store the messages of a stream, although it does not know it to be deleted. A
+    /// stream without filters is a copy, to which only an outdated route leads.
     pub(crate) fn lacks(&self, id: StreamId) -> bool {
-        self.streams.get(&id).is_none_or(|state| state.stream.stage == Stage::Restoring)
+        let is_closed = |it: &Stream| it.stage != Stage::Deleted && it.routed_filters().is_empty();
+        self.streams.get(&id).is_none_or(|state| is_closed(&state.stream))
     }
 
     /// Appends an encoded message to a partition. Returns whether the partition exists.
@@ -145,10 +148,12 @@ impl StreamsState {
     ) -> Applied {
         use StreamCommand as C;
         match command {
-            C::Define { stream, partitions } => Ok(self.define(stream, &partitions, cx.stamped, space)),
+            C::Define { stream, partitions } => Ok(self.define(stream, &partitions, cx.stamped, ledger, space)),
             C::Complete { stream, partitions, groups } => {
                 let (id, is_new) = (stream.id, !self.streams.contains_key(&stream.id));
-                let defined = self.define(stream, &partitions, cx.stamped, space);
+                let defined = self
+                    .make_way(&stream, cx.stamped, space)
+                    .and_then(|()| self.define(stream, &partitions, cx.stamped, ledger, space));
                 if let Some(state) = self.streams.get_mut(&id).filter(|it| is_new && it.stream.stage == Stage::Open) {
                     groups.into_iter().take(GROUPS_MAX).for_each(|group| state.add_empty_group(group, space));
                 }
@@ -225,7 +230,41 @@ impl StreamsState {
         change(state)
     }
 
-    fn define(&mut self, new: Stream, partitions: &[u8], now: WallMs, space: &mut dyn KvSpace) -> Result<(), Refusal> {
+    /// Prepares for a definition that changes which stream has a name. The one that loses the name stays as a copy if
+    /// it has messages, because the definition can come from the other side of a split brain. After this,
+    /// [`Self::define`] finds no other stream with the name or the id.
+    fn make_way(&mut self, new: &Stream, now: WallMs, space: &mut dyn KvSpace) -> Result<(), Refusal> {
+        let has_name = |it: &Stream| (&it.tenant, &it.name) == (&new.tenant, &new.name);
+        let all = || self.streams.values().map(|state| &state.stream);
+        let rival = all().find(|it| it.id != new.id && has_name(it));
+        // Another range has made this stream a copy first, or it has won its name back with a later definition.
+        let renamed = all().find(|it| it.id == new.id && !has_name(it));
+        if rival.into_iter().chain(renamed).any(|it| it.revision >= new.revision)
+            || renamed.is_some_and(|it| it.tenant != new.tenant || new.stage == Stage::Restoring)
+        {
+            return Err(Refusal::Outdated);
+        }
+        if let Some(id) = rival.map(|it| it.id) {
+            let is_kept = |it: &&mut StreamState| it.stream.stage == Stage::Open && it.oldest().is_some();
+            match self.streams.get_mut(&id).filter(is_kept) {
+                Some(state) => state.become_copy(new.revision, now, space),
+                None => self.remove(id, space),
+            }
+        }
+        if let Some(state) = self.streams.get_mut(&new.id) {
+            state.stream.name.clone_from(&new.name);
+        }
+        Ok(())
+    }
+
+    fn define(
+        &mut self,
+        new: Stream,
+        partitions: &[u8],
+        now: WallMs,
+        ledger: &mut Ledger,
+        space: &mut dyn KvSpace,
+    ) -> Result<(), Refusal> {
         let mut all = self.streams.values().map(|state| &state.stream);
         if let Some(old) = all.find(|old| old.id == new.id || (&old.tenant, &old.name) == (&new.tenant, &new.name)) {
             if *old == new {
@@ -233,6 +272,10 @@ impl StreamsState {
             } else if old.revision >= new.revision || (&old.tenant, &old.name) != (&new.tenant, &new.name) {
                 return Err(Refusal::Outdated);
             } else if old.id != new.id || new.stage == Stage::Deleted {
+                // During an upgrade from release 0.3.0, a replaced stream can't stay as a copy.
+                let replaced = self.streams.get(&old.id).filter(|_| old.id != new.id && old.stage == Stage::Open);
+                let lost = replaced.map_or(0, |state| state.sum(Partition::messages));
+                ledger.count(|stats| stats.missed_streams += lost);
                 self.remove(old.id, space);
             }
         }
@@ -261,6 +304,15 @@ impl StreamsState {
     }
 }
 
+/// Returns the name under which a replaced stream stays. Its last digit keeps all partitions in their ranges: each
+/// digit gives the hash other low bits, and these alone decide the range.
+fn name_of_copy(Stream { name, id, .. }: &Stream) -> String {
+    let range = |name: &str| client_tag(partition_id(name, 0).as_str()) as usize % RANGES;
+    let tag = (id.number(0) >> 6) & 0x0fff_ffff;
+    let with = |digit: usize| format!("{name:.46}-replaced-{tag:07x}{digit}");
+    with((0..RANGES).find(|digit| range(&with(*digit)) == range(name)).unwrap_or_default())
+}
+
 fn remove_workers(group: &mut GroupState, is_gone: impl Fn(&WorkerId) -> bool, space: &mut dyn KvSpace) {
     let before = group.workers.len();
     group.workers.retain(|worker, _| !is_gone(worker));
@@ -278,6 +330,14 @@ impl StreamState {
     fn save(&self, space: &mut dyn KvSpace) {
         let value = encode_with(&(&self.stream, self.defined_at), &self.dates, Vec::new());
         space.put(&below(KeyKind::Stream, self.stream.id.number(0)), &value);
+    }
+
+    /// Gives up the name and the filters for the definition with this revision, and keeps all else.
+    fn become_copy(&mut self, revision: u64, now: WallMs, space: &mut dyn KvSpace) {
+        self.stream.name = name_of_copy(&self.stream);
+        self.stream.settings.filters.clear();
+        (self.stream.revision, self.defined_at) = (revision, now);
+        self.save(space);
     }
 
     /// Returns the time of the oldest message.

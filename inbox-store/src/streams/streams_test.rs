@@ -566,3 +566,30 @@ async fn removed_messages_of_other_topics_that_a_worker_holds_are_no_loss_in_a_b
         assert_eq!((figures.waiting, figures.lost), (0, if stays { 3 } else { 5 }));
     }
 }
+
+#[tokio::test]
+async fn a_replaced_stream_stays_as_a_copy_and_during_an_upgrade_its_messages_count_as_lost() {
+    for (format, kept, lost) in [(5, vec![0, 1], 0), (4, vec![0], 1)] {
+        let (node, _) = Node::restricted(format);
+        let streams = node.store.streams();
+        streams.define(&stream()).await.unwrap();
+        write(&node.store, 3, b"a").await;
+        streams.define(&Stream { id: StreamId::new(6), revision: 3, ..stream() }).await.unwrap();
+        assert_eq!(streams.define(&stream()).await, Err(StreamError::Refused(Refusal::Outdated)));
+        let catalog = streams.catalog(None, true).await;
+        assert_eq!(Vec::from_iter(catalog.streams.values().map(|view| view.messages)), kept);
+        assert_eq!(node.store.stats().missed_streams, lost);
+    }
+}
+
+#[tokio::test]
+async fn a_copy_survives_a_restart_and_gets_its_name_back_with_a_later_definition() {
+    let node = node().await;
+    write(&node.store, 3, b"a").await;
+    node.store.streams().define(&Stream { id: StreamId::new(4), revision: 3, ..stream() }).await.unwrap();
+    let node = node.restarted();
+    let (streams, later) = (node.store.streams(), Stream { revision: 4, ..stream() });
+    streams.define(&later).await.unwrap();
+    let views = streams.catalog(None, true).await.streams.into_values();
+    assert_eq!(Vec::from_iter(views.map(|view| (view.stream, view.messages))), [(later, 1)]);
+}

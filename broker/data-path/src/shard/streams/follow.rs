@@ -202,7 +202,7 @@ impl Follower {
     async fn read(&self, opened: &Opened, cursors: Vec<Cursor>, has_room: bool) -> bool {
         let (Opened { stream, worker }, streams) = (opened, self.streams());
         let mut parts = match (streams.read(stream, self.request(opened, &cursors, has_room)).await, worker) {
-            (Ok(Page::Parts(parts)), _) if !parts.is_empty() => parts,
+            (Ok(Page::Parts(parts)), _) if !parts.is_empty() && !self.is_replaced(stream) => parts,
             (Ok(Page::NoWorker), Some((group, worker))) => {
                 let (worker, only) = ((*worker, &self.client.client), cursors.first().map(|cursor| cursor.partition));
                 if streams.join(stream, group, worker, self.late_start(), only).await.is_err() {
@@ -244,6 +244,13 @@ impl Follower {
             self.shard.mark_dirty(&conn, &mut conn.borrow_mut());
         }
         true
+    }
+
+    /// Returns whether another stream has taken the name of this one, which may remain readable as a copy.
+    fn is_replaced(&self, stream: &Stream) -> bool {
+        let catalog = self.shard.node.streams.catalog.load();
+        let named = catalog.streams.get(&(stream.tenant.clone(), stream.name.clone()));
+        named.is_some_and(|view| view.stream.id != stream.id && view.stream.revision > stream.revision)
     }
 
     fn end_read(&self, asked: &[Cursor], parts: Vec<Part>) {

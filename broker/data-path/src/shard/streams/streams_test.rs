@@ -286,3 +286,32 @@ async fn a_node_that_was_cut_off_catches_up_before_it_continues_to_deliver_a_str
     define(&cluster.members[0].node, &stream()).await;
     check_late_revocation(&cluster, clean(Version::V5, "device"), "$share/stream:t/t").await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn publishers_and_workers_leave_a_replaced_stream_whose_copy_keeps_its_messages() {
+    let cluster = Cluster::start_spread(1).await;
+    let (node, streams) = (&cluster.members[0].node, cluster.members[0].node.inbox.streams());
+    node.inbox.set_limits(TenantLimits { defaults: Settings::default().queue_limits(), own: [].into() });
+    define(node, &stream()).await;
+    let send = async |payload: &'static str| {
+        let mut device = cluster.connect(0, clean(Version::V5, "device")).await;
+        code(device.publish(publish("t", payload, QoS::AtLeastOnce, 1)).await)
+    };
+    let mut worker = worker(&cluster).await;
+    assert_eq!(send("old").await, Some(ReasonCode::Success));
+    assert_eq!(worker.payload().await, "old");
+
+    let new = Stream { id: StreamId::new(2), revision: 3, ..stream() };
+    streams.define(&new).await.unwrap();
+    assert_eq!(send("by the old route").await, None);
+    define(node, &new).await;
+    streams.complete(&streams.catalog(None, true).await).await.unwrap();
+    let catalog = streams.catalog(None, true).await;
+    let copy = catalog.streams.values().find(|view| view.stream.id == stream().id).unwrap();
+    assert_eq!((copy.messages, copy.partitions, catalog.unfinished.len()), (1, 16, 0));
+    assert_eq!(streams.range_indexes(&copy.stream), streams.range_indexes(&stream()));
+
+    node.streams.catalog.store(Arc::new(catalog));
+    assert_eq!(send("new").await, Some(ReasonCode::Success));
+    assert_eq!(worker.payload().await, "new");
+}
