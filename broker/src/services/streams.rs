@@ -342,11 +342,13 @@ impl StreamService {
     }
 }
 
-/// Returns the revision of a route that is newer than its stream, with that stream if a range knows it.
+/// Returns the revision of a route that is newer than its stream, or that leads to another stream with the same name
+/// and revision. Also returns the stream if a range knows it.
 fn stray<'a>(catalog: &'a Catalog, route: &Route) -> Option<(u64, Option<&'a Stream>)> {
     let Receiver::Stream(to) = &route.receiver else { return None };
     let stream = catalog.streams.get(&(route.tenant.clone(), to.name.clone())).map(|view| &view.stream);
-    stream.is_none_or(|stream| stream.revision < to.revision).then_some((to.revision, stream))
+    let is_behind = |it: &Stream| it.revision < to.revision || (it.revision == to.revision && it.id != to.id);
+    stream.is_none_or(is_behind).then_some((to.revision, stream))
 }
 
 #[cfg(test)]
@@ -428,6 +430,35 @@ mod tests {
         node.inbox.streams().join(&stream, &group, worker, Start::First, Some(3)).await.unwrap();
         let error = service.delete_group(&stream, &group).await.unwrap_err();
         assert!(matches!(error, AskError::Status(StatusCode::FAILED_DEPENDENCY, _)), "{error:?}");
+    }
+
+    #[tokio::test]
+    async fn two_definitions_with_one_revision_are_replaced_by_a_later_one() {
+        for (id, stage) in [(1, Stage::Open), (2, Stage::Open), (1, Stage::Deleted)] {
+            let cluster = Cluster::start_spread(1).await;
+            let (node, tenant) = (&cluster.members[0].node, TenantId::default());
+            let (service, streams) = (StreamService::new(node, None), node.inbox.streams());
+            let new = |id, filter| {
+                successor(&Catalog::default(), (&tenant, "t"), StreamId::new(id), topics(filter).new_stream().unwrap())
+            };
+            streams.decide(&Stream { stage, ..new(id, "one") }).await.unwrap();
+            // Only the range of partition 0 refuses the second definition.
+            streams.spread(&new(1, "other")).await.unwrap_err();
+            service.tend().await.unwrap();
+            let all = streams.definitions(None).await.unwrap();
+            assert_eq!((all[0].revision, all[0].stage), (2, Stage::Open));
+            assert_eq!(all, vec![all[0].clone(); 8]);
+            assert_eq!(routed(&service), [all[0].settings.filters[0].as_str()]);
+        }
+    }
+
+    #[tokio::test]
+    async fn a_route_to_another_stream_with_the_same_name_and_revision_is_removed() {
+        let (_cluster, service, stream) = begin().await;
+        let other = Stream { id: StreamId::new(1), settings: topics("other").new_stream().unwrap(), ..stream };
+        service.node.dist.add(service.node.dist.routes_of(&other)).await.unwrap();
+        service.tend().await.unwrap();
+        assert_eq!(routed(&service), ["old"]);
     }
 
     #[test]

@@ -13,11 +13,10 @@ use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use inbox_api::InboxError;
 use std::collections::BTreeMap;
-use std::collections::btree_map::Entry;
 use std::sync::Arc;
 use std::time::Duration;
 use stream_api::{
-    Group, Page, Piece, Progress, Read, Refusal, Report, Stage, Start, Stream, StreamId, StreamView, WorkerId,
+    Group, Page, Piece, Progress, Read, Refusal, Report, Stage, Start, Stream, StreamId, StreamView, WorkerId, encode,
     partition_id,
 };
 use tokio::time::{Instant, timeout};
@@ -45,7 +44,7 @@ pub struct Catalog {
     pub streams: BTreeMap<(TenantId, String), StreamView>,
     /// Numbers of the ranges that did not answer. The figures lack their partitions.
     pub silent: Vec<u64>,
-    /// Streams of which a range has an older definition, or none, because a change was interrupted.
+    /// Streams of which a range has an older definition, or none, after an interrupted change or a recovery.
     pub unfinished: Vec<Stream>,
 }
 
@@ -96,6 +95,11 @@ pub(super) fn worst(results: Vec<Result<(), StreamError>>) -> Result<(), StreamE
         StreamError::Store(_) => 2,
     };
     results.into_iter().filter_map(Result::err).min_by_key(rank).map_or(Ok(()), Err)
+}
+
+/// Orders the definitions of one name, alike on all nodes. Within a revision, an open stream wins, which loses nothing.
+fn precedence(stream: &Stream) -> (u64, bool, Vec<u8>) {
+    (stream.revision, stream.stage == Stage::Open, encode(stream, Vec::new()))
 }
 
 pub(super) fn late() -> InboxError {
@@ -159,26 +163,35 @@ impl<'a> Streams<'a> {
         };
         let (numbers, ranges) = (self.0.numbers(), self.ranges());
         let answers = join_all(ranges.iter().map(|range| timeout(ANSWERS_WITHIN, describe(range)))).await;
-        let (mut catalog, mut revisions) = (Catalog::default(), BTreeMap::<_, Vec<u64>>::new());
+        let (mut catalog, mut named) = (Catalog::default(), BTreeMap::<_, Vec<StreamView>>::new());
         for (number, answer) in numbers.zip(answers) {
             let Ok(Some(views)) = answer else {
                 catalog.silent.push(number);
                 continue;
             };
             for view in views {
-                let name = (view.stream.tenant.clone(), view.stream.name.clone());
-                revisions.entry(name.clone()).or_default().push(view.stream.revision);
-                match catalog.streams.entry(name) {
-                    Entry::Occupied(known) => known.into_mut().add(view),
-                    Entry::Vacant(new) => drop(new.insert(view)),
-                }
+                named.entry((view.stream.tenant.clone(), view.stream.name.clone())).or_default().push(view);
             }
         }
-        for (StreamView { stream, .. }, revisions) in catalog.streams.values().zip(revisions.values()) {
-            let is_missing = stream.stage != Stage::Deleted && revisions.len() + catalog.silent.len() < ranges.len();
-            if is_missing || revisions.iter().any(|revision| *revision < stream.revision) {
+        // During an upgrade from release 0.3.0, the winner of a tie would remove the other stream's messages.
+        let keeps_copies = ranges.iter().all(|range| range.has_details());
+        for (name, mut others) in named {
+            let is_missing = others.len() + catalog.silent.len() < ranges.len();
+            others.sort_by_cached_key(|view| precedence(&view.stream));
+            let Some(mut view) = others.pop() else { continue };
+            let stream = &mut view.stream;
+            // Each side of a split brain can decide a revision. Only a later one replaces both.
+            if keeps_copies && others.iter().any(|it| it.stream.revision == stream.revision && it.stream != *stream) {
+                stream.revision += 1;
+            }
+            let is_older = |it: &StreamView| it.stream.revision < stream.revision;
+            if (is_missing && stream.stage != Stage::Deleted) || others.iter().any(is_older) {
                 catalog.unfinished.push(stream.clone());
             }
+            for other in others {
+                view.add(other);
+            }
+            catalog.streams.insert(name, view);
         }
         catalog
     }
