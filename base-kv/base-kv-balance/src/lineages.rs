@@ -33,8 +33,8 @@ fn live_followers(landscape: &Landscape, leader: &ReplicaView) -> Vec<(ReplicaId
         .collect()
 }
 
-/// Returns whether a live node has a replica of a range that exists twice, in the other cluster than this node's. Unlike
-/// [`other_lineage`], this holds during that cluster's elections too.
+/// Returns whether a live node has another cluster's replica of a range that this node has too. Unlike
+/// [`other_lineage`], this also holds during that cluster's elections.
 #[must_use]
 pub fn sees_other_lineage(landscape: &Landscape) -> bool {
     let mut own = landscape.nodes.get(&landscape.me).into_iter().flat_map(|me| &me.replicas);
