@@ -14,6 +14,8 @@ use std::collections::BTreeMap;
 pub(crate) trait KnownSessions {
     /// Returns the number of a client's session.
     fn incarnation(&self, inbox: &ClientKey) -> Option<u64>;
+    /// Returns a number that each future session gets at least.
+    fn next_incarnation(&self) -> u64;
     /// Returns whether a session still exists, or is too new to be known.
     fn may_live(&self, inbox: &ClientKey, incarnation: u64) -> bool;
     /// Returns whether the connection with this version owns its session.
@@ -128,6 +130,10 @@ impl SessionIndex {
 impl KnownSessions for SessionIndex {
     fn incarnation(&self, inbox: &ClientKey) -> Option<u64> {
         self.session(inbox).map(|session| session.version.incarnation)
+    }
+
+    fn next_incarnation(&self) -> u64 {
+        self.next_incarnation
     }
 
     fn may_live(&self, inbox: &ClientKey, incarnation: u64) -> bool {

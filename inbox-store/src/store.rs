@@ -792,6 +792,19 @@ impl InboxStore {
         self.ranges().all().iter().filter_map(|range| range.lineage()).collect()
     }
 
+    /// Returns the time of the last recovery of a client's range, unless no recovery can have lost a write.
+    pub fn rolled_back_at(&self, inbox: &ClientKey) -> Option<WallMs> {
+        self.range_of(inbox).lineage()?.rolled_back_at()
+    }
+
+    /// Returns the number of each range, and a number that its future sessions get at least.
+    pub fn next_incarnations(&self) -> BTreeMap<u64, u64> {
+        // Both come from one read, because the sessions may move to eight ranges at any moment.
+        let ranges = self.ranges();
+        let division = if ranges.only().is_some() { Division::Whole } else { Division::Spread };
+        division.ranges().zip(ranges.all().iter().map(|range| range.shared().known().next_incarnation())).collect()
+    }
+
     /// Returns the number of the range with the session of this client.
     pub fn number_of(&self, inbox: &ClientKey) -> u64 {
         if self.is_spread() { Division::Spread } else { Division::Whole }.range_of(inbox.client.as_str())

@@ -22,6 +22,9 @@ mod ordered;
 pub(crate) mod publish;
 mod quotas;
 pub(crate) mod remote;
+pub mod revived;
+#[cfg(test)]
+mod revived_test;
 pub(crate) mod rights;
 pub mod routes;
 pub(crate) mod routing;

@@ -23,7 +23,7 @@ use groups::Groups;
 use mqtt_session::Settings;
 use parking_lot::RwLock;
 use quotas::Limits;
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use usage::Meter;
@@ -70,6 +70,8 @@ pub struct Tenants {
     /// Whether several tenants have clients in the cluster.
     compete: AtomicBool,
     pub groups: ArcSwap<Groups>,
+    /// Session numbers that the deletions of tenants have recorded, by tenant and range.
+    pub deleted: ArcSwap<HashMap<TenantId, BTreeMap<u64, u64>>>,
     shards: usize,
 }
 
@@ -77,8 +79,8 @@ impl Tenants {
     pub(crate) fn new(defaults: Settings, shards: usize) -> Self {
         let defaults = Arc::new(defaults);
         let default = Tenant::new(TenantId::default(), Arc::clone(&defaults), shards);
-        let (others, has_had_others, connected, compete, groups) = Default::default();
-        Self { default, defaults: defaults.into(), others, has_had_others, connected, compete, groups, shards }
+        let (others, has_had_others, connected, compete, groups, deleted) = Default::default();
+        Self { default, defaults: defaults.into(), others, has_had_others, connected, compete, groups, deleted, shards }
     }
 
     /// Returns the settings of the tenants that have none of their own.

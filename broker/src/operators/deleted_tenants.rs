@@ -6,6 +6,7 @@
 
 use super::Nodes;
 use crate::metadata::STORE;
+use crate::services::deleted_sessions::is_record;
 use crate::services::editor::{DELETED, deletion_of};
 use base_kv_api::recovery::Archive;
 use base_types::TenantId;
@@ -85,8 +86,8 @@ impl Nodes {
     async fn archived_deletions(&self, archive: &Archive) -> Result<BTreeMap<TenantId, History>, AskError> {
         let read = |tables: Tables<'_>| tables.page(&Scope::Table(Table::Deletions), None, usize::MAX);
         if archive.store == STORE {
-            let rows = self.read_tables(archive, read).await?;
-            return Ok(rows.into_iter().map(|(key, row)| (key.tenant, History::of(&row))).collect());
+            let rows = self.read_tables(archive, read).await?.into_iter().filter(|(key, _)| !is_record(key));
+            return Ok(rows.map(|(key, row)| (key.tenant, History::of(&row))).collect());
         }
         // Stores are archived separately, so any archive of the route store can be older or newer than this one.
         let (archives, mut deleted) = (self.host.archives().await.map_err(AskError::conflict)?, BTreeMap::new());

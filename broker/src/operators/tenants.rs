@@ -1,6 +1,7 @@
 //! Shows the tenants to operators, as a list and as metrics, and deletes the data of one.
 
 use super::{Nodes, ending};
+use crate::services::deleted_sessions;
 use crate::services::editor::Editor;
 use crate::services::errors::refused;
 use crate::services::tenants::{begin_deletion, finish_deletion, is_disabled};
@@ -171,6 +172,9 @@ impl Nodes {
     pub(super) async fn delete_tenant(&self, editor: &Editor<'_>, name: String) -> Result<DeletedTenant, AskError> {
         let (id, node) = (self.disabled(name)?, &self.node);
         node.inbox.linearize().await.map_err(failed)?;
+        let below = node.inbox.next_incarnations();
+        // The counts that follow must include each session with a lower number.
+        node.inbox.linearize().await.map_err(failed)?;
         node.retain.fresh().await.map_err(failed)?;
         let before = node.retain.usage_of(&id).topics;
         if node.inbox.count_of(&id) == 0 {
@@ -185,7 +189,9 @@ impl Nodes {
             self.services.bridges.remove_tenant(editor, &id).await?;
             let what = format!("delete the users of the tenant {:?}", id.as_str());
             let finished = editor.edit(&what, |draft| {
-                is_disabled(draft, &id).then(|| finish_deletion(draft, &id)).ok_or_else(|| was_enabled(&id))
+                is_disabled(draft, &id).then(|| finish_deletion(draft, &id)).ok_or_else(|| was_enabled(&id))?;
+                deleted_sessions::record(draft, &id, &below);
+                Ok(())
             });
             finished.await?;
         }

@@ -14,7 +14,7 @@ pub enum Table {
     Bans,
     /// Tenant settings, one row for each setting.
     Settings,
-    /// The last deletion of each tenant.
+    /// The last deletion of each tenant, and the numbers of its deleted sessions.
     Deletions,
     /// Bridges. Their names are unique in the cluster, so all rows belong to the default tenant.
     Bridges,

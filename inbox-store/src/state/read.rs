@@ -287,6 +287,10 @@ impl KnownSessions for State {
         self.wills_of.contains_key(inbox)
     }
 
+    fn next_incarnation(&self) -> u64 {
+        self.next_incarnation
+    }
+
     fn may_live(&self, inbox: &ClientKey, incarnation: u64) -> bool {
         // Session numbers are assigned in ascending order, and an ended session never comes back. So a session with an
         // unknown number has either ended, or is yet to be created. It may also live in another range by now.

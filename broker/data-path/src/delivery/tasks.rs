@@ -1,6 +1,7 @@
 //! Starts the background tasks of a node that react to changes in its stores, such as due wills and ended sessions.
 
 use crate::delivery::node::Node;
+use crate::delivery::revived::run_revived;
 use crate::delivery::routes::{run_adopted, run_ended, run_own_routes};
 use crate::delivery::store_events::EventQueues;
 use crate::delivery::wills::run_wills;
@@ -28,6 +29,7 @@ pub fn start(node: &Arc<Node>, queues: StoreQueues, stop: &CancellationToken) {
     service("wills", stop, run_wills(own(), events.wills, stopped()));
     service("ended sessions", stop, run_ended(own(), events.ended, stopped()));
     service("adopted sessions", stop, run_adopted(own(), events.adopted, stopped()));
+    service("revived sessions", stop, run_revived(own(), stopped()));
     service("lost routes", stop, run_own_routes(own(), routes_lost, stopped()));
     service("route confirmation", stop, Arc::clone(&node.confirmation).run(read_by_publish, own(), stopped()));
     service("connection announcements", stop, Arc::clone(&node.client_connections).run(own(), stopped()));

@@ -158,7 +158,7 @@ async fn publish_will(
     if !node.refresh_access() {
         return Err(InboxError::Unavailable { cause: "this node can't read the users and rules".to_owned() });
     }
-    if !tenant.settings().enabled {
+    if !tenant.settings().enabled || node.is_revived(inbox, version.incarnation) {
         node.metrics.node().dropped.inc(counters::TENANT_DISABLED);
         return delete().await;
     }

@@ -354,7 +354,7 @@ impl Shard {
         };
         let unchanged = self.node.inbox.ownership(&id).filter(is_unchanged).map(|before| before.version.incarnation);
         let has_user = !attach.owner.is_empty();
-        let result = self.node.inbox.attach(attach).await;
+        let result = self.node.attach_unless_revived(attach).await;
         drop(admission);
         let mut attached = result?;
         // An earlier login may have changed the rules and failed before it set the routes, which nothing records.

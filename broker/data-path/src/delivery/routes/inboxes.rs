@@ -132,12 +132,13 @@ async fn add_missing(node: &Node, range: Option<u64>, mut seen: Option<&mut Vec<
     let routes = streams.iter().flat_map(|stream| node.dist.routes_of(stream)).collect();
     let (mut after, mut added) = (None, node.dist.ensure(routes).await.map_err(|error| error.to_string())?);
     loop {
-        let page = subscriptions(node, range, after).await?;
+        let mut page = subscriptions(node, range, after).await?;
         if let Some(seen) = &mut seen {
             for (inbox, incarnation, filter, options) in &page.subscriptions {
                 seen.push(fingerprint(inbox, *incarnation, filter, *options));
             }
         }
+        page.subscriptions.retain(|(inbox, incarnation, ..)| !node.is_revived(inbox, *incarnation));
         let routes = page.subscriptions.into_iter().map(|(inbox, incarnation, filter, options)| {
             // Number 0 ranks below all connections, so this never replaces a route that a connection has set.
             Route::to_inbox(inbox, ConnectionOrder { incarnation, number: 0 }, filter, options)
@@ -272,7 +273,10 @@ pub async fn run_ended(node: Arc<Node>, mut ended: mpsc::Receiver<Ended>, stop: 
         }
         // Sessions that ended after a mistaken recovery return when it is undone, and a confirmation waits for that.
         let is_recovered = node.inbox.lineages().iter().any(|range| range.recovered_at().is_some());
-        if is_recovered && !matches!(stop.run_until_cancelled(node.confirm_routes()).await, Some(Ok(()))) {
+        // This node must also know which tenants were deleted.
+        if is_recovered
+            && !(matches!(stop.run_until_cancelled(node.confirm_routes()).await, Some(Ok(()))) && node.refresh_access())
+        {
             // The store reports these sessions again.
             sessions.clear();
             continue;

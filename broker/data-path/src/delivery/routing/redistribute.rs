@@ -136,6 +136,10 @@ impl Member {
             let left = node.inbox.left_behind(&self.inbox, self.giver.incarnation(), from).await?;
             let Some(last) = left.entries.last() else { return Ok(()) };
             from = last.seq + 1;
+            if node.is_revived(&self.inbox, self.giver.incarnation()) {
+                node.metrics.node().dropped.add(counters::SESSION_ENDED, left.entries.len() as u64);
+                continue;
+            }
             let (passings, remaining): (Vec<_>, Vec<u64>) =
                 left.entries.iter().map(|entry| self.pass_on(node, entry, left.sent_upto)).unzip();
             let settled = Passing::settle_all(node, passings).await;
