@@ -176,3 +176,6 @@ pub(crate) fn check_login(
     };
     if is_taken { Err(AskError::conflict(format!("another user logs in as {login:?} already"))) } else { Ok(()) }
 }
+
+#[cfg(test)]
+mod editor_test;

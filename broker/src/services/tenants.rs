@@ -81,6 +81,8 @@ pub(crate) fn is_disabled(draft: &mut Draft<'_>, tenant: &TenantId) -> bool {
 
 /// Begins to delete a tenant: disables it, removes its tokens, and keeps anybody from adding users or tokens.
 pub(crate) fn begin_deletion(draft: &mut Draft<'_>, tenant: &TenantId) {
+    // A pending deletion must not hit a later tenant with this name.
+    drop(draft.get(&deletion_of(tenant)));
     draft.put(key(tenant, ENABLED), json!("false").to_string(), None);
     draft.put(deletion_of(tenant), DELETED.to_owned(), None);
     draft.clear(Table::Tokens, tenant);
@@ -206,12 +208,14 @@ impl TenantSettings {
         if let Some(contradiction) = settings.contradictions().pop() {
             return Err(refused(contradiction));
         }
+        // No pending change may hit a later tenant with this name, not even a revocation.
+        let is_deleted = draft.get(&deletion_of(tenant)).is_some_and(|row| row.value == DELETED);
         if !settings.enabled && changes.keys().eq([ENABLED]) {
             draft.mark_as_revocation();
             return Ok(());
         }
         changes.keys().for_each(|name| drop(draft.get(&key(tenant, name))));
-        if draft.get(&deletion_of(tenant)).is_some_and(|row| row.value == DELETED) && settings.enabled {
+        if is_deleted && settings.enabled {
             draft.put(deletion_of(tenant), REUSED.to_owned(), None);
         }
         Ok(())

@@ -166,7 +166,7 @@ impl Store {
 fn explain(refusal: &Refusal) -> String {
     match refusal {
         Refusal::Conflict(key) => match key.table {
-            Table::Deletions => format!("the tenant {:?} was deleted meanwhile", key.tenant.as_str()),
+            Table::Deletions => format!("the tenant {:?} was deleted or reused meanwhile", key.tenant.as_str()),
             table => format!("{:?} has changed in the {} meanwhile", key.name, table.rows_name()),
         },
         Refusal::Full(limit) => ChangeError::Full(limit.clone()).to_string(),

@@ -1,0 +1,93 @@
+//! Tests of changes through a node that is cut off, and so lacks what the other nodes have committed.
+
+use super::*;
+use crate::services::tenants::begin_deletion;
+use base_kv_api::testing::MemGroup;
+use base_kv_api::{ApplyCx, Coproc, KvError, KvRead, KvSpace};
+use base_types::{ManualClock, NodeId, WallMs};
+use bytes::Bytes;
+use metadata_store::MetadataCoproc;
+use std::sync::Arc;
+use tempfile::TempDir;
+
+struct NoRoutes;
+
+impl Coproc for NoRoutes {
+    fn mutate(&mut self, _: &ApplyCx, _: &Bytes, _: &mut dyn KvSpace) -> Result<Bytes, KvError> {
+        Ok(Bytes::new())
+    }
+
+    fn reset(&mut self, _: &dyn KvRead) -> Result<(), KvError> {
+        Ok(())
+    }
+}
+
+/// Two nodes. `cut_off` has no quorum from the first commit of `leader` until [`Self::heal`].
+struct Partition {
+    group: MemGroup,
+    leader: Store,
+    cut_off: Store,
+    _directory: TempDir,
+}
+
+impl Partition {
+    async fn new() -> Self {
+        let (clock, directory) = (Arc::new(ManualClock::new(WallMs(1_000_000))), tempfile::tempdir().unwrap());
+        let [(first, first_feed), (second, second_feed)] = [NoRoutes, NoRoutes].map(MetadataCoproc::new);
+        let group = MemGroup::new([first, second], clock.clone()).unwrap();
+        // Only the cut-off node writes to the directory.
+        let leader = Store::open(Arc::new(group.on(0)), first_feed, NodeId(1), clock.clone(), directory.path());
+        let cut_off = Store::open(Arc::new(group.on(1)), second_feed, NodeId(2), clock, directory.path());
+        leader.import().await.unwrap();
+        assert!(cut_off.catch_up().await);
+        group.hold(1);
+        Self { group, leader, cut_off, _directory: directory }
+    }
+
+    async fn commit(&self, plan: impl Fn(&mut Draft<'_>)) {
+        change(&Editor::committing(&self.leader, None), plan).await.unwrap();
+    }
+
+    /// Returns the reasons for which pending changes are discarded.
+    async fn heal(&self) -> Vec<String> {
+        self.group.release(1);
+        assert!(self.cut_off.catch_up().await);
+        self.cut_off.commit_pending().await.into_iter().map(|discarded| discarded.why).collect()
+    }
+
+    fn has(&self, key: &Key) -> bool {
+        self.leader.view().read(|tables| tables.get(key)).unwrap().is_some()
+    }
+}
+
+async fn change(editor: &Editor<'_>, plan: impl Fn(&mut Draft<'_>)) -> Result<(), AskError> {
+    let changed = editor.edit("test", |draft| {
+        plan(draft);
+        Ok(())
+    });
+    changed.await
+}
+
+fn acme() -> TenantId {
+    TenantId::new("acme").unwrap()
+}
+
+fn key(table: Table, name: &str) -> Key {
+    Key::new(table, &acme(), name)
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_pending_deletion_spares_a_later_tenant_with_the_same_name() {
+    let (nodes, token, enabled) = (Partition::new().await, key(Table::Tokens, "new"), key(Table::Settings, "Enabled"));
+    nodes.commit(|draft| begin_deletion(draft, &acme())).await;
+    let reused = nodes.commit(|draft| {
+        assert!(draft.remove(&enabled));
+        draft.put(deletion_of(&acme()), REUSED.to_owned(), None);
+        draft.put(token.clone(), "{}".to_owned(), None);
+    });
+    reused.await;
+    let editor = Editor::new(&nodes.cut_off, None, Author::default());
+    change(&editor, |draft| begin_deletion(draft, &acme())).await.unwrap();
+    assert_eq!(nodes.heal().await, ["the tenant \"acme\" was deleted or reused meanwhile"]);
+    assert!(nodes.has(&token) && !nodes.has(&enabled));
+}
