@@ -1,6 +1,7 @@
 //! Changes the [tables](crate::metadata) on behalf of one request.
 
 use super::peers;
+use super::tenants::is_disabled;
 use crate::cluster::Membership;
 use axum::http::StatusCode;
 use base_cluster::MemberState;
@@ -41,12 +42,23 @@ impl<'a> Editor<'a> {
         Self::new(store, membership, Author { requires_commit: true, ..Author::default() })
     }
 
-    /// Makes a change as [`Store::change`] does. `what` completes the phrase "the change to".
+    /// Makes a change as [`Store::change`] does. `what` completes the phrase "the change to". The change of an author
+    /// who is confined to a tenant is committed only while that tenant is not disabled.
     pub(crate) async fn edit<T>(
         &self,
         what: &str,
         plan: impl Fn(&mut Draft<'_>) -> Result<T, AskError>,
     ) -> Result<T, AskError> {
+        let confined_to = self.author.tenant.as_ref();
+        let plan = move |draft: &mut Draft<'_>| {
+            if let Some(tenant) = confined_to
+                && is_disabled(draft, tenant)
+            {
+                let why = format!("the tenant {:?} is disabled, so its tokens can only read", tenant.as_str());
+                return Err(AskError::Status(StatusCode::FORBIDDEN, why));
+            }
+            plan(draft)
+        };
         let changed = Box::pin(self.store.change(&self.author, what, plan)).await;
         let (value, outcome) = changed.map_err(|error| self.explain(error))??;
         if !matches!(outcome, Outcome::Unchanged | Outcome::Replicated) {

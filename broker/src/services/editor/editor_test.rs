@@ -91,3 +91,16 @@ async fn a_pending_deletion_spares_a_later_tenant_with_the_same_name() {
     assert_eq!(nodes.heal().await, ["the tenant \"acme\" was deleted or reused meanwhile"]);
     assert!(nodes.has(&token) && !nodes.has(&enabled));
 }
+
+#[tokio::test(start_paused = true)]
+async fn the_token_of_a_disabled_tenant_changes_nothing_through_any_node() {
+    let (nodes, user) = (Partition::new().await, key(Table::Users, "extra"));
+    nodes.commit(|draft| draft.put(key(Table::Settings, "Enabled"), r#""false""#.to_owned(), None)).await;
+    let author = Author { tenant: Some(acme()), ..Author::default() };
+    let add = |draft: &mut Draft<'_>| draft.put(user.clone(), "{}".to_owned(), None);
+    let refused = change(&Editor::new(&nodes.leader, None, author.clone()), add).await;
+    assert!(matches!(refused, Err(AskError::Status(StatusCode::FORBIDDEN, _))), "{refused:?}");
+    change(&Editor::new(&nodes.cut_off, None, author), add).await.unwrap();
+    assert_eq!(nodes.heal().await, ["\"Enabled\" has changed in the tenant settings meanwhile"]);
+    assert!(!nodes.has(&user));
+}
