@@ -374,7 +374,7 @@ impl management::Cluster for Nodes {
 
     async fn change(&self, caller: &Caller, question: Question) -> Result<Changed<Value>, AskError> {
         let editor = Editor::new(&self.metadata.store, self.membership.as_deref(), self.services.tokens.author(caller));
-        let answer = self.answer_with(&editor, question).await;
+        let answer = self.answer_with(&editor, question).await.map_err(|error| editor.doubt_absence(error));
         let warning = editor.finish().await;
         Ok(Changed::new(answer?, warning))
     }

@@ -110,7 +110,7 @@ pub(crate) async fn remove(
 ) -> Result<bool, AskError> {
     let (key, what) = (key(tenant, kind, value), format!("remove the ban of the {} {value:?}", kind.name()));
     // A pending removal must not lift a ban that somebody has renewed meanwhile.
-    editor.edit(&what, |draft| Ok(draft.get(&key).is_some() && draft.remove(&key))).await
+    editor.remove(&what, |draft| draft.get(&key).is_some() && draft.remove(&key)).await
 }
 
 #[cfg(test)]

@@ -67,6 +67,24 @@ impl<'a> Editor<'a> {
         Ok(value)
     }
 
+    /// Makes a change that removes a row, and returns whether `plan` has found it. See [`Self::doubt_absence`].
+    pub(crate) async fn remove(&self, what: &str, plan: impl Fn(&mut Draft<'_>) -> bool) -> Result<bool, AskError> {
+        let existed = self.edit(what, move |draft| Ok(plan(draft))).await?;
+        if existed || !self.may_be_behind() { Ok(existed) } else { Err(unconfirmed("found nothing to remove")) }
+    }
+
+    /// Turns the error that something does not exist into a failure, if this node may just not have heard of it.
+    pub(crate) fn doubt_absence(&self, error: AskError) -> AskError {
+        match error {
+            AskError::Status(StatusCode::NOT_FOUND, why) if self.may_be_behind() => unconfirmed(&why),
+            error => error,
+        }
+    }
+
+    fn may_be_behind(&self) -> bool {
+        !self.store.has_quorum() || matches!(*self.outcome.lock(), Outcome::Unconfirmed(_))
+    }
+
     /// Divides `items` into batches for one change each. `size` returns the bytes of an item's key and value.
     pub(crate) fn batches<T>(mut items: &[T], size: impl Fn(&T) -> usize) -> impl Iterator<Item = &[T]> {
         std::iter::from_fn(move || {
@@ -143,6 +161,12 @@ impl<'a> Editor<'a> {
             error => AskError::Failed(error.to_string()),
         }
     }
+}
+
+fn unconfirmed(finding: &str) -> AskError {
+    AskError::Failed(format!(
+        "{finding}; however, this node has no quorum and may lack recent changes, so try again or use another node"
+    ))
 }
 
 /// Returns the key of the row that says whether a tenant is deleted.

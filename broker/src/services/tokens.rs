@@ -192,9 +192,9 @@ pub(crate) async fn add(editor: &Editor<'_>, token: Token) -> Result<NewToken, A
 /// Removes a token. Returns whether the token existed.
 pub(crate) async fn remove(editor: &Editor<'_>, tenant: &TenantId, name: &str) -> Result<bool, AskError> {
     let what = format!("remove the token {name:?}");
-    let removed = editor.edit(&what, |draft| {
+    let removed = editor.remove(&what, |draft| {
         draft.mark_as_revocation();
-        Ok(draft.remove(&Key::new(Table::Tokens, tenant, name)))
+        draft.remove(&Key::new(Table::Tokens, tenant, name))
     });
     removed.await
 }

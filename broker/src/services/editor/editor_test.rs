@@ -104,3 +104,20 @@ async fn the_token_of_a_disabled_tenant_changes_nothing_through_any_node() {
     assert_eq!(nodes.heal().await, ["\"Enabled\" has changed in the tenant settings meanwhile"]);
     assert!(!nodes.has(&user));
 }
+
+#[tokio::test(start_paused = true)]
+async fn only_a_node_with_a_quorum_says_that_there_is_nothing_to_remove() {
+    let (nodes, late, absent) = (Partition::new().await, key(Table::Tokens, "late"), AskError::absent("no such user"));
+    nodes.commit(|draft| draft.put(late.clone(), "{}".to_owned(), None)).await;
+    let editor = Editor::new(&nodes.cut_off, None, Author::default());
+    let removed = editor.remove("test", |draft| draft.remove(&late)).await;
+    assert!(matches!(&removed, Err(AskError::Failed(why)) if why.contains("no quorum")), "{removed:?}");
+    assert!(matches!(editor.doubt_absence(absent.clone()), AskError::Failed(_)));
+
+    assert!(nodes.heal().await.is_empty());
+    let editor = Editor::new(&nodes.cut_off, None, Author::default());
+    for existed in [true, false] {
+        assert_eq!(editor.remove("test", |draft| draft.remove(&late)).await, Ok(existed));
+    }
+    assert_eq!(editor.doubt_absence(absent.clone()), absent);
+}
