@@ -124,6 +124,8 @@ async fn a_survivor_has_all_commands_and_the_lost_voters_return_as_fresh_members
     assert!(later.succeeds(&before.range));
     assert_eq!((report.survivor, report.last), (before.replica, before.last));
     assert!(report.lost_at_most.is_some() && report.others.len() == 2, "{report:?}");
+    let sealed = u64::from(cluster.node(left).log_format().sealed());
+    assert_eq!(cluster.node(left).sealed_at(&report).unwrap(), Some(sealed));
     assert_eq!(cluster.node(left).recoveries().unwrap(), [report]);
     soon(cluster.range(left).ready()).await;
     assert_eq!(sorted(cluster.range(left)), (0..300).collect::<Vec<_>>());

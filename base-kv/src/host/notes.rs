@@ -9,7 +9,8 @@ use super::record::damaged;
 use crate::engine::Engine;
 use crate::raft::wire::{put_range, read_range};
 use crate::raft::{
-    ARCHIVED, COMPLETE_BEFORE, Change, ESTIMATE, GIVEN_UP, LeaderId, LogId, ORIGIN, PROMISE, Promise, REPORT, Slot,
+    ARCHIVED, COMPLETE_BEFORE, Change, ESTIMATE, GIVEN_UP, LeaderId, LogId, ORIGIN, PROMISE, Promise, REPORT, SEALED,
+    Slot,
 };
 use crate::raft::{put_log_id, put_replica, read_log_id, replica as read_replica, slot_key};
 use base_kv_api::balance::Role;
@@ -247,6 +248,22 @@ impl Note for Estimate {
     }
 }
 
+/// Value of [`Host::sealed_at`](super::Host::sealed_at).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Sealed(pub(super) u64);
+
+impl Note for Sealed {
+    const KEY: u8 = SEALED;
+
+    fn put(&self, out: &mut Vec<u8>) {
+        put_varint(out, self.0);
+    }
+
+    fn read(r: &mut Reader) -> Result<Self, WireError> {
+        Ok(Self(r.varint()?))
+    }
+}
+
 fn put_answer(out: &mut Vec<u8>, answer: &Answer) {
     match answer {
         Answer::Here(standing) => {
@@ -371,5 +388,6 @@ mod tests {
         survives(&report);
         survives(&RecoveryReport { lost_at_most: None, ..report });
         survives(&Estimate(300));
+        survives(&Sealed(5));
     }
 }

@@ -20,7 +20,7 @@
 
 use super::epoch::{MemberAnswer, ask_members};
 use super::execute::ExecuteError;
-use super::notes::{Archived, Estimate, Note, Origin};
+use super::notes::{Archived, Estimate, Note, Origin, Sealed};
 use super::record::State;
 use super::{Host, Inner, Slots};
 use crate::off_thread::off_thread;
@@ -122,6 +122,18 @@ impl Host {
             Ok(Some(RecoveryReport { lost_probably: estimate, ..report }))
         };
         slots.into_iter().filter_map(|slot| find(Slot(slot)).transpose()).collect()
+    }
+
+    /// Returns the log format that this node had sealed at one of its [recoveries](Self::recoveries). No node had
+    /// written a later format by then. Returns `None` for [`Self::recreate`], and for releases up to 0.3.0.
+    ///
+    /// # Errors
+    /// Fails if the storage engine fails.
+    pub fn sealed_at(&self, report: &RecoveryReport) -> Result<Option<u64>, KvError> {
+        let is_recovered = |it: &&Arc<Replica>| it.store == report.store && it.range == report.after;
+        let counter = self.inner.replicas.read().values().find(is_recovered).map(|replica| replica.id.counter);
+        let Some(counter) = counter else { return Ok(None) };
+        Ok(Sealed::find(&*self.inner.shared.log, Slot(counter))?.map(|sealed| sealed.0))
     }
 
     /// Returns the reports of [`Self::recreate`] for ranges that a later recovery or promotion has continued, as long
@@ -402,6 +414,7 @@ impl Inner {
         changes.extend([
             origin.change(Slot(to.counter)),
             report.change(Slot(to.counter)),
+            Sealed(self.shared.log_format.sealed().into()).change(Slot(to.counter)),
             archived.change(Slot(old.counter)),
         ]);
         self.swap(slots, old.counter, to.counter, changes).await

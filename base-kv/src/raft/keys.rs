@@ -40,6 +40,8 @@ pub(crate) const ESTIMATE: u8 = 10;
 pub(crate) const GIVEN_UP: u8 = 11;
 /// Time before which a replica in a standby region has every acknowledged write.
 pub(crate) const COMPLETE_BEFORE: u8 = 12;
+/// Kind byte of the key under which a node stores the log format that it had sealed when it carried out a recovery.
+pub(crate) const SEALED: u8 = 13;
 
 pub(crate) fn slot_key(slot: Slot, kind: u8) -> [u8; 9] {
     let mut key = [kind; 9];

@@ -11,7 +11,7 @@ use base_types::{TenantId, WallMs};
 use management::Condition;
 use management::model::{AcknowledgedLoss, Alarm, later_changes_lost};
 use management::words::instant;
-use metadata_store::{Author, ChangeError, Draft, Key, Row, Table, Tables};
+use metadata_store::{Author, ChangeError, Draft, Key, LOG_FORMAT, Row, Table, Tables};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::convert::Infallible;
@@ -45,6 +45,8 @@ struct Loss {
 pub(crate) enum Surviving {
     /// Operators had never set a row.
     Unused,
+    /// The rows were still gossiped ones, but other nodes may have imported and then changed them.
+    Unimported,
     ChangedAt(WallMs),
     /// No replica survived, or its archive can't be read.
     Unknown,
@@ -86,6 +88,10 @@ impl Assessment {
         let (is_lossy, last_change_millis) = match evidence {
             Some(Evidence { began_empty: true, .. }) => (range.epoch > self.epoch, None),
             Some(Evidence { surviving: Surviving::Unused, .. }) => (false, None),
+            Some(Evidence { surviving: Surviving::Unimported, is_lossless, before, .. }) => {
+                let follows_another = before.epoch > self.epoch && before.recovered_at().is_some();
+                (range.epoch > self.epoch && (!is_lossless || follows_another), None)
+            }
             Some(Evidence { before, .. }) if is_open(before) => (true, None),
             Some(Evidence { is_lossless, surviving, .. }) => (!is_lossless && is_open(range), surviving.last_change()),
             None => (is_open(range), None),
@@ -111,9 +117,20 @@ impl Metadata {
             Ok(())
         });
         let found = if read.await.is_ok() { *found.lock() } else { Surviving::Unknown };
+        if found == Surviving::Unused && self.may_have_lost_import(report) {
+            return Surviving::Unimported;
+        }
         // The archive lacks the log entries that the survivor had not applied yet.
         let unapplied = self.last_change().map(WallMs).filter(|at| found == Surviving::Unused && *at <= report.at);
         unapplied.map_or(found, Surviving::ChangedAt)
+    }
+
+    /// Returns whether rows were imported after a recovery, although the lost nodes could have imported them before.
+    /// No node imports until all have sealed the log format.
+    fn may_have_lost_import(&self, report: &RecoveryReport) -> bool {
+        let is_imported_later = self.view().head().is_some_and(|head| head.imported > report.at);
+        let was_impossible = |sealed: Option<u64>| sealed.is_none_or(|format| format < u64::from(LOG_FORMAT));
+        is_imported_later && self.last_change().is_some() && !self.host.sealed_at(report).is_ok_and(was_impossible)
     }
 
     /// Commits an assessment of each recovery. Never returns.
@@ -207,6 +224,18 @@ mod tests {
         assert_eq!(loss(500, None), None, "an earlier release was recovered");
         let second = Evidence { before: recovered(2_000), is_lossless: true, ..LOSSY };
         assert_eq!(loss(3_000, Some(second)), Some(None), "nobody has examined the first recovery");
+    }
+
+    #[test]
+    fn a_survivor_that_missed_the_import_raises_the_alarm_once() {
+        let unimported = Evidence { surviving: Surviving::Unimported, ..LOSSY };
+        let assess = |before: Assessment, evidence| before.including(recovered(500), IMPORTED, Some(evidence));
+        let raised = assess(Assessment::default(), unimported);
+        assert_eq!(raised.loss.map(|loss| loss.last_change_millis), Some(None));
+        assert_eq!(assess(Assessment { loss: None, ..raised }, unimported).loss, None);
+        let lossless = Evidence { is_lossless: true, ..unimported };
+        assert_eq!(assess(Assessment::default(), lossless).loss, None);
+        assert!(assess(Assessment::default(), Evidence { before: recovered(400), ..lossless }).loss.is_some());
     }
 
     #[test]
