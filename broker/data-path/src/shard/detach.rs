@@ -76,7 +76,9 @@ impl Shard {
         if let Some(id) = &claimed {
             node.registry.close(id, me);
         }
+        let has_will = conn.rare.as_ref().is_some_and(|rare| rare.will_target.is_some());
         let will = self.authorize_will(conn, will);
+        let publisher = self.find(me).filter(|_| has_will && will == WillFate::Publish);
         let has_disconnected = matches!(will, WillFate::Defer { .. }).then(|| {
             let (discard_will, has_disconnected) = oneshot::channel();
             conn.rare().discard_will = Some(discard_will);
@@ -87,11 +89,16 @@ impl Shard {
         let (shard, detaching) = (Rc::clone(self), self.detaching.token());
         self.releasing.borrow_mut().entry(me).or_default();
         super::SHARD.spawn_local(async move {
+            let routed = publisher.and_then(|conn| conn.borrow_mut().when_routed());
             if let Some(passed_on) = passed_on {
                 passed_on.await;
             }
             if let Some(differences) = differences {
                 Box::pin(shard.correct_later(differences)).await;
+            }
+            // The will must not overtake messages that wait for a confirmation.
+            if let Some(routed) = routed {
+                drop(routed.await);
             }
             let detach = Detach { inbox: inbox.clone(), version, expiry_secs, will };
             let after_first = || {

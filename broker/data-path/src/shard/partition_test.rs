@@ -167,3 +167,27 @@ async fn a_stranger_does_not_end_the_connection_of_an_owner_who_is_still_connect
         assert_eq!(owner.answer().await, Some(Packet::PingResp));
     }
 }
+
+#[tokio::test]
+async fn a_will_does_not_overtake_a_message_that_waits_for_a_confirmation() {
+    let cluster = Cluster::start(2).await;
+    let id = ClientKey { tenant: TenantId::default(), client: ClientId::new("device").unwrap() };
+    let Member { node, to_inboxes, .. } = &cluster.members[1];
+    let mut watcher = cluster.connect(0, persistent(Version::V5, "watcher")).await;
+    watcher.subscribe("state", QoS::AtLeastOnce).await;
+    let mut other = cluster.connect(0, clean(Version::V5, "other")).await;
+    let mut device = cluster.connect(1, with_will(clean(Version::V5, "device"))).await;
+    to_inboxes.is_electing.store(true, Ordering::Relaxed);
+    cluster.skip(Duration::from_secs(1));
+    // The second message waits behind the first one, which is discarded with the connection.
+    let messages = [publish("state", "starting", QoS::AtLeastOnce, 1), publish("state", "online", QoS::AtMostOnce, 0)];
+    device.send_together(messages.into_iter().map(Packet::Publish).chain([Packet::PingReq])).await;
+    assert_eq!(device.answer().await, Some(Packet::PingResp));
+    drop(device);
+    until("the connection has ended", || !node.registry.is_open(&id)).await;
+    other.publish(publish("state", "marker", QoS::AtLeastOnce, 1)).await;
+    assert_eq!(watcher.payload().await, "marker");
+    to_inboxes.is_electing.store(false, Ordering::Relaxed);
+    assert_eq!(watcher.payload().await, "online");
+    assert_eq!(watcher.payload().await, "will");
+}

@@ -27,6 +27,7 @@ use std::collections::VecDeque;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Instant;
+use tokio::sync::oneshot;
 
 /// Message that a session accepted from its client.
 #[derive(Debug)]
@@ -55,6 +56,8 @@ pub(super) struct Publishing {
     pub(super) unrouted: VecDeque<(Instant, Published)>,
     /// Whether `unrouted` takes too long for a DISCONNECT to wait behind it.
     pub(super) is_slow: bool,
+    /// Dropped when `unrouted` is empty, which ends the wait of the connection's will.
+    pub(super) routed: Option<oneshot::Sender<()>>,
     /// Messages that are being committed, in the order in which the client sent them.
     pub(super) committing: VecDeque<Committing>,
     /// Whether a task waits for the commits of these messages.

@@ -17,6 +17,7 @@ use std::collections::VecDeque;
 use std::pin::pin;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
+use tokio::sync::oneshot;
 use tokio::time::timeout;
 use tracing::debug;
 
@@ -42,6 +43,17 @@ impl Conn {
 
     pub(super) fn has_unrouted(&self) -> bool {
         self.publishing().is_some_and(|publishing| !publishing.unrouted.is_empty())
+    }
+
+    /// Returns a receiver that completes when no message waits any more, or `None` if none with QoS 0 waits. Only those
+    /// are still routed after their connection has ended.
+    pub(super) fn when_routed(&mut self) -> Option<oneshot::Receiver<()>> {
+        let publishing = &mut self.rare.as_mut()?.publishing;
+        publishing.unrouted.iter().any(|(_, next)| next.op.is_none()).then(|| {
+            let (routed, receiver) = oneshot::channel();
+            publishing.routed = Some(routed);
+            receiver
+        })
     }
 }
 
@@ -127,7 +139,8 @@ impl Shard {
                 waited,
             );
             if is_last {
-                // A SUBSCRIBE or DISCONNECT may have waited for these messages.
+                // A will, SUBSCRIBE or DISCONNECT may have waited for these messages.
+                conn.borrow_mut().rare().publishing.routed = None;
                 conn.borrow_mut().wake_if_needed();
                 return;
             }
