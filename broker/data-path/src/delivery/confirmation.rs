@@ -7,7 +7,8 @@
 //! stores, the subscription routes and the persistent sessions, return their commit index. This node has then applied
 //! both Raft logs up to these indexes, or got the changes of the sessions from their leader if it has no replica of
 //! them. A QoS 1 or 2 message needs a confirmation that is at most [`BOUND`] old. Otherwise the message waits for the
-//! next confirmation, and is refused if none comes. A QoS 0 message waits only behind an earlier one to the same topic.
+//! next confirmation, and is refused if none comes. A QoS 0 message waits only if it is retained, because it must be
+//! authorized by current rules, or behind an earlier one to the same topic.
 //!
 //! If the sessions are spread over several ranges, the confirmation covers only the routes. So a range without a leader
 //! delays only the messages of and for its own clients.

@@ -937,6 +937,40 @@ async fn a_node_that_is_catching_up_does_not_apply_its_old_rules_to_a_publish() 
 }
 
 #[tokio::test]
+async fn a_node_that_is_catching_up_retains_no_qos_0_message_of_a_revoked_client() {
+    let revocations: [fn(&Cluster); 3] = [
+        |cluster| set_rules(cluster, "rules: [{deny: all, topics: t}]"),
+        |cluster| {
+            cluster.members[1].node.bans.set(&TenantId::default(), BanKind::Client, "device", Some(WallMs(u64::MAX)));
+        },
+        |cluster| {
+            let settings = Settings { enabled: false, ..Settings::default() };
+            cluster.members[1].node.tenants.configure(&[(TenantId::default(), Arc::new(settings))].into());
+        },
+    ];
+    let id = ClientKey { tenant: TenantId::default(), client: ClientId::new("device").unwrap() };
+    for (revoke, leaves) in revocations.into_iter().flat_map(|revoke| [(revoke, false), (revoke, true)]) {
+        let cluster = Cluster::start(2).await;
+        let Member { node, to_inboxes, .. } = &cluster.members[1];
+        let mut device = cluster.connect(1, clean(Version::V5, "device")).await;
+        to_inboxes.is_electing.store(true, Ordering::Relaxed);
+        cluster.skip(Duration::from_secs(1));
+        let retained = Publish { retain: true, ..publish("t", "x", QoS::AtMostOnce, 0) };
+        device.send_together([Packet::Publish(retained), Packet::PingReq]).await;
+        assert_eq!(device.answer().await, Some(Packet::PingResp));
+        until("the message waits", || node.unrouted.count() == 1).await;
+        if leaves {
+            drop(device);
+            until("the client has left", || node.registry.find(&id).is_none()).await;
+        }
+        revoke(&cluster);
+        to_inboxes.is_electing.store(false, Ordering::Relaxed);
+        until("the message is denied", || node.metrics.node().denied.get(counters::denied_publish(true)) == 1).await;
+        assert_eq!(node.retain.topic_count(), 0);
+    }
+}
+
+#[tokio::test]
 async fn a_clean_start_succeeds_if_it_has_nothing_to_wait_for() {
     let access = Access::open(AccessConfig::default()).unwrap().with_providers([Arc::new(Unlisted) as _]);
     let cluster = Cluster::start_with(2, RetainConfig::default(), access).await;

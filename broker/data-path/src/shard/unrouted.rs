@@ -70,8 +70,8 @@ impl Shard {
         conn.attachment.verified != self.node.confirmation.resumed() || conn.has_unrouted()
     }
 
-    /// Moves messages out of `published` that must wait for a confirmation: those that must not be lost, and those that
-    /// would overtake an earlier message to the same topic.
+    /// Moves messages out of `published` that must wait for a confirmation: those that must not be lost, retained
+    /// ones, and those that would overtake an earlier message to the same topic.
     pub(super) fn wait_for_routes(
         self: &Rc<Self>,
         conn: &Rc<RefCell<Conn>>,
@@ -81,7 +81,10 @@ impl Shard {
         let mut conn_ref = conn.borrow_mut();
         let must_ask = self.must_ask_owner(&conn_ref);
         // A denied message waits too if it gets an answer, because the rules of this node may be stale.
-        let needs_routes = |next: &Published| next.message.qos > QoS::AtMostOnce || must_ask && next.is_allowed();
+        // With stale rules, a retained message would outlast the revocation of its publisher.
+        let needs_routes = |next: &Published| {
+            next.message.qos > QoS::AtMostOnce || (must_ask || next.message.retain) && next.is_allowed()
+        };
         let is_first = !conn_ref.has_unrouted();
         if is_first && !published.iter().any(needs_routes) {
             return;
@@ -167,6 +170,9 @@ impl Shard {
         pass: Result<Pass, Closed>,
         mut waited: Vec<Published>,
     ) {
+        if pass.is_ok() {
+            self.authorize_again(conn, &mut waited);
+        }
         if !conn.borrow().is_open() || !conn.borrow().session.is_connected() {
             // Messages with QoS 1 and 2 are not acknowledged, so the client sends them again. Without the session, a
             // repeated QoS 2 message could not be recognized. A client that publishes with QoS 0 may disconnect at
@@ -177,10 +183,7 @@ impl Shard {
             }
         }
         let closed = match pass {
-            Ok(pass) => {
-                self.authorize_again(&mut conn.borrow_mut(), &mut waited);
-                return self.route_as_owner(conn, at, pass, waited);
-            }
+            Ok(pass) => return self.route_as_owner(conn, at, pass, waited),
             Err(closed) => closed,
         };
         debug!(client = ?conn.borrow().session.client_id(), count = waited.len(), "refused messages of a client: {closed}");
@@ -191,9 +194,20 @@ impl Shard {
         self.dispatch_all(conn, at, refused.into_iter().map(|op| Event::PublishDone(op, outcome)));
     }
 
-    /// Applies the users and rules that came with a confirmation to the messages that have waited for it.
-    fn authorize_again(&self, conn: &mut Conn, waited: &mut [Published]) {
+    /// Applies the users, rules, bans and settings that came with a confirmation to the messages that have waited for
+    /// it. Their connection may have ended meanwhile.
+    fn authorize_again(self: &Rc<Self>, conn: &Rc<RefCell<Conn>>, waited: &mut [Published]) {
         self.node.refresh_access();
+        if self.is_shut_out(&mut conn.borrow_mut()) {
+            waited.iter_mut().for_each(|next| next.ruling = Ruling::Denied);
+            // The client leaves before it gets an answer, so it keeps its messages with QoS 1 and 2.
+            let reason = self.reason_to_leave(&mut conn.borrow_mut());
+            if let Some(reason) = reason {
+                self.dispatch_to(conn, Event::Disconnect { reason, will: WillFate::Discard });
+            }
+            return;
+        }
+        let mut conn = conn.borrow_mut();
         for Published { message, ruling, .. } in waited {
             if !conn.identity.permissions(&self.node.access).may_publish(&message.topic, message.qos, message.retain) {
                 *ruling = Ruling::Denied;
@@ -201,6 +215,14 @@ impl Shard {
                 *ruling = Ruling::Allowed;
             }
         }
+    }
+
+    /// Returns whether a client could no longer connect.
+    fn is_shut_out(&self, conn: &mut Conn) -> bool {
+        self.find_ban(conn, None).is_some()
+            || conn.has_revoked_certificate()
+            || !conn.identity.tenant.settings().enabled
+            || !conn.identity.permissions(&self.node.access).may_connect()
     }
 
     /// Routes messages unless another connection has taken over the session. The new connection is then responsible for
