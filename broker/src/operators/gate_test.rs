@@ -8,6 +8,7 @@ use hermod_data_path::delivery::node::Node;
 use hermod_data_path::testing::{Cluster, Device, clean, persistent, publish, until};
 use management::{AskError, Condition};
 use mqtt_codec::{Connect, Packet, Version, Will};
+use mqtt_session::Settings;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -170,4 +171,25 @@ async fn a_request_waits_until_the_routes_are_confirmed() {
     }
     member.to_inboxes.is_electing.store(false, Ordering::Relaxed);
     request.await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_request_retains_nothing_for_a_tenant_that_was_disabled_while_the_node_was_behind() {
+    let cluster = Cluster::start(2).await;
+    let (member, tenant) = (&cluster.members[0], TenantId::default());
+    member.to_inboxes.is_electing.store(true, Ordering::Relaxed);
+    let reads = member.to_inboxes.reads.load(Ordering::Relaxed);
+    let (topic, payload, qos) = (TopicName::new("t").unwrap(), "x".into(), QoS::AtMostOnce);
+    let message =
+        Message { topic, payload, qos, retain: true, properties: Bytes::new(), expires_at: None, publisher: None };
+    let mut request = Box::pin(messages::publish_message(&member.node, Entrance::Http, &tenant, Arc::new(message)));
+    tokio::select! {
+        answer = &mut request => panic!("the settings may be outdated: {answer:?}"),
+        () = until("the node asks again", || member.to_inboxes.reads.load(Ordering::Relaxed) > reads + 2) => {}
+    }
+    let settings = Settings { enabled: false, ..Settings::default() };
+    member.node.tenants.configure(&[(tenant.clone(), Arc::new(settings))].into());
+    member.to_inboxes.is_electing.store(false, Ordering::Relaxed);
+    assert!(request.await.is_err());
+    assert_eq!(member.node.retain.topic_count(), 0);
 }

@@ -270,6 +270,11 @@ pub(crate) async fn publish_message(
         NotAdmitted::Stream(refusal) => AskError::conflict(refusal),
         NotAdmitted::Shortage(shortage) => over_quota(node, &account, shortage, &message),
     })?;
+    if entrance == Entrance::Http {
+        // A node that was cut off may have learned only now that the tenant is disabled or deleted.
+        node.refresh_access();
+        check_enabled(node, tenant)?;
+    }
     check_disk(node, &message)?;
     node.publish_and_store(permit, tenant, message).await.map_err(|error| match error {
         NotStored::DiskFull => disk_full(),

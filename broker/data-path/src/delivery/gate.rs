@@ -134,11 +134,12 @@ impl Node {
         self.conditions.blocking(activity).map_or(Ok(()), |condition| Err(Closed::Condition(condition)))
     }
 
-    /// Returns a permit for a single message. With QoS 1 or 2, and for a will, waits up to [`FRESH_WAIT`] until the
-    /// routes are up to date.
+    /// Returns a permit for a single message. With QoS 1 or 2, and for a retained message or a will, waits up to
+    /// [`FRESH_WAIT`] until the routes are up to date.
     pub async fn permit(&self, entrance: Entrance, tenant: &Tenant, message: &Message) -> Result<Permit, NotAdmitted> {
         self.check_conditions(entrance).await.map_err(NotAdmitted::Closed)?;
-        let (since, needs_routes) = (self.clock.now(), message.qos > QoS::AtMostOnce || entrance == Entrance::Will);
+        let since = self.clock.now();
+        let needs_routes = message.qos > QoS::AtMostOnce || message.retain || entrance == Entrance::Will;
         if needs_routes {
             drop(timeout(FRESH_WAIT, self.confirmation.wait(&*self.clock, since)).await);
             // The recovery that ends this wait also makes the node reload its users.

@@ -80,7 +80,7 @@ impl Node {
     }
 
     /// Puts all access changes into force that this node's replica has applied. Returns false if they can't be read.
-    pub(crate) fn refresh_access(&self) -> bool {
+    pub fn refresh_access(&self) -> bool {
         self.access_refresh.get().is_none_or(|refresh| refresh())
     }
 
