@@ -4,6 +4,8 @@ use super::sockets::MqttSocket;
 use crate::cluster::Membership;
 use crate::operators::readiness::Ready;
 use crate::services::bridges::Bridges;
+use crate::services::drain::reconnect_secs;
+use crate::services::standby;
 use crate::services::streams::declared::Declared;
 use base_kv::{Host, Range};
 use base_kv_api::RangeClient;
@@ -17,7 +19,7 @@ use hermod_data_path::delivery::store_events::StoreEvents;
 use hermod_data_path::listener;
 use hermod_data_path::listener::{Acceptor, ConnectionRate};
 use hermod_data_path::sessions::SESSIONS;
-use inbox_api::{DEFERRED_SECS, WillFate};
+use inbox_api::WillFate;
 use inbox_store::InboxStore;
 use management::Condition;
 use mqtt_codec::ReasonCode;
@@ -214,6 +216,8 @@ impl Running {
         let Some(membership) = &self.membership else { return ReasonCode::ServerShuttingDown };
         let others_stay = membership.prepare_to_stop(at_once).await;
         self.host.hand_over().await;
+        // The region may have become a standby a moment ago, which decides how long the wills wait.
+        standby::apply(&self.node, &membership.status);
         if others_stay { ReasonCode::UseAnotherServer } else { ReasonCode::ServerShuttingDown }
     }
 
@@ -254,15 +258,36 @@ impl Running {
     }
 }
 
-/// Disconnects all clients of this node with this reason code. By default, a will is then published only if its client
-/// does not connect again soon. If `NoLWTWhenServerShuttingDown` is false, all wills are published as after a lost
-/// connection.
+/// Disconnects all clients of this node with this reason code.
 fn end_sessions(node: &Node, reason: ReasonCode) {
-    let wills = match node.tenants.defaults().no_lwt_when_server_shutting_down {
-        false => WillFate::Publish,
-        true => WillFate::Defer { secs: DEFERRED_SECS },
-    };
+    let wills = fate_of_wills(node);
     for shard in node.shards.iter() {
         shard.send(ShardCommand::Shutdown { wills, reason });
+    }
+}
+
+/// Returns what becomes of the wills when this node stops. By default, a will is published only if its client does not
+/// connect again soon. If `NoLWTWhenServerShuttingDown` is false, all wills are published as after a lost connection,
+/// except on a standby, whose clients have to leave anyway.
+fn fate_of_wills(node: &Node) -> WillFate {
+    if node.tenants.defaults().no_lwt_when_server_shutting_down || node.conditions.has(Condition::Standby) {
+        WillFate::Defer { secs: reconnect_secs(node) }
+    } else {
+        WillFate::Publish
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use hermod_data_path::testing::Cluster;
+
+    #[tokio::test]
+    async fn the_clients_of_a_standby_that_stops_have_ten_minutes_to_reconnect() {
+        let cluster = Cluster::start(1).await;
+        let node = &cluster.members[0].node;
+        assert_eq!(fate_of_wills(node), WillFate::Defer { secs: 20 });
+        node.conditions.set(Condition::Standby, true);
+        assert_eq!(fate_of_wills(node), WillFate::Defer { secs: 600 });
     }
 }

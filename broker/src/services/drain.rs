@@ -14,6 +14,7 @@ use management::model::Health;
 use management::{AskError, ask};
 use mqtt_codec::ReasonCode;
 use parking_lot::Mutex;
+use region_agent::MOVE_SECS;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -260,12 +261,11 @@ async fn keep_empty(node: Arc<Node>) {
 
 /// Disconnects all clients of this node for its maintenance.
 async fn send_clients_away(node: &Node) {
-    disconnect_in_steps(node, Condition::Drained, DEFERRED_SECS, "for its maintenance").await;
+    disconnect_in_steps(node, Condition::Drained, "for its maintenance").await;
 }
 
 /// Disconnects all clients of this node in steps, so that they connect to other nodes, as long as `condition` holds.
-/// Their wills wait for `secs`.
-pub(super) async fn disconnect_in_steps(node: &Node, condition: Condition, secs: u32, cause: &str) {
+pub(super) async fn disconnect_in_steps(node: &Node, condition: Condition, cause: &str) {
     let clients = node.directory.sessions();
     if clients.is_empty() {
         return;
@@ -274,10 +274,15 @@ pub(super) async fn disconnect_in_steps(node: &Node, condition: Condition, secs:
         if !node.conditions.has(condition) {
             return;
         }
-        disconnect(node, some, secs);
+        disconnect(node, some, reconnect_secs(node));
         tokio::time::sleep(STEP).await;
     }
     info!(clients = clients.len(), "disconnected all clients of this node {cause}");
+}
+
+/// Returns how long the wills of clients wait that this node sends away. Those of a standby have to change regions.
+pub(crate) fn reconnect_secs(node: &Node) -> u32 {
+    if node.conditions.has(Condition::Standby) { MOVE_SECS } else { DEFERRED_SECS }
 }
 
 /// Tells clients to use another server. Their wills wait for `secs`.

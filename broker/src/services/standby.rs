@@ -79,7 +79,7 @@ pub(super) async fn run(node: Arc<Node>, membership: Arc<Membership>, tables: Ar
             sleep(LOOK_EVERY).await;
             status.withdraw_evictions().await;
             if node.conditions.has(Condition::Standby) && !node.directory.sessions().is_empty() && !still_votes() {
-                disconnect_in_steps(&node, Condition::Standby, MOVE_SECS, "because its region is a standby").await;
+                disconnect_in_steps(&node, Condition::Standby, "because its region is a standby").await;
             }
         }
     };
