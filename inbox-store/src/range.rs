@@ -25,7 +25,7 @@ use crate::limits::TenantLimits;
 use crate::remote::follow::{Follower, fetch_from_leader};
 use crate::reply;
 use crate::schema::subscription::Due;
-use crate::schema::will::CERTIFICATES_FORMAT;
+use crate::schema::will::PEER_FORMAT;
 pub(crate) use crate::split::copy::{Copied, Pass, RecordedChanges};
 use crate::timer::{Abandoned, ExpiredEntries, TimerTask};
 pub use crate::transfer::import::{DueWill, ImportedSession, ImportedState};
@@ -188,8 +188,9 @@ impl SessionRange {
                 });
             }
         }
-        if let Some(will) = attach.will.as_mut().filter(|_| !self.range.may_write(CERTIFICATES_FORMAT)) {
+        if let Some(will) = attach.will.as_mut().filter(|_| !self.range.may_write(PEER_FORMAT)) {
             will.certificates.clear();
+            will.address = None;
         }
         let mut pending = PendingAttach::begin(self, &attach);
         let is_stamped = self.range.may_write(command::STAMPED_FORMAT);

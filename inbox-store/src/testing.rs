@@ -58,6 +58,7 @@ pub(crate) fn will(delay_secs: u32) -> PendingWill {
         expiry_secs: None,
         owner: ByteString::new(),
         certificates: Vec::new(),
+        address: None,
     }
 }
 

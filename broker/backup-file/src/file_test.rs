@@ -34,6 +34,7 @@ pub(crate) fn samples() -> Vec<Record> {
             expiry_secs: Some(0),
             owner: "ann".into(),
             certificates: Vec::new(),
+            address: None,
         },
         due: Some(WallMs(9)),
     };

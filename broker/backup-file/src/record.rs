@@ -401,7 +401,8 @@ impl StoredWill {
             None => None,
         };
         let message = Arc::new(Message::decode(r.prefixed()?)?);
-        Ok(Self { will: PendingWill { message, delay_secs, expiry_secs, owner, certificates: Vec::new() }, due })
+        let will = PendingWill { message, delay_secs, expiry_secs, owner, certificates: Vec::new(), address: None };
+        Ok(Self { will, due })
     }
 }
 

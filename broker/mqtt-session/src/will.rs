@@ -57,5 +57,6 @@ pub(crate) fn accept(will: &Will, client: &ClientId, settings: &Settings) -> Res
         expiry_secs: will.message_expiry_interval,
         owner: ByteString::new(),
         certificates: Vec::new(),
+        address: None,
     })
 }

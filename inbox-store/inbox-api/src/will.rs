@@ -3,6 +3,7 @@
 use base_types::Message;
 use bytes::Bytes;
 use bytestring::ByteString;
+use std::net::IpAddr;
 use std::sync::Arc;
 
 /// Will message as it is stored with a persistent session (MQTT 5.0 §3.1.2.5).
@@ -23,6 +24,8 @@ pub struct PendingWill {
     /// Certificate chain of the client in DER format, so that a revocation can cancel the will while it waits. Empty if
     /// it is unknown: it is stored from log format 5 on, and is neither backed up nor imported.
     pub certificates: Vec<Bytes>,
+    /// Address of the client, so that a ban can cancel the will while it waits. It is stored like `certificates`.
+    pub address: Option<IpAddr>,
 }
 
 /// Time in seconds between the shutdown of a server and the publication of its clients' wills. If a client connects

@@ -2,8 +2,8 @@
 //!
 //! Key: kind (1 byte), session number and number of the connection (8 bytes each). Value: format version (1 byte), due
 //! time (0 while the connection is open), tenant, client id, owner (missing in format 1), will delay, expiry interval
-//! plus 1 (0 if the message never expires), message, and the client's certificates if the delay has the flag
-//! [`HAS_CERTIFICATES`].
+//! plus 1 (0 if the message never expires), message, and the client's certificates and address if the delay has the
+//! flags [`HAS_CERTIFICATES`] and [`HAS_ADDRESS`].
 //!
 //! A will has a key of its own because it can outlive its connection and its session. The due times are also kept in
 //! memory. After a restart, a leader reads them from these keys, so there are no keys ordered by time.
@@ -16,14 +16,16 @@ use base_types::{ClientKey, Message, WallMs};
 use bytes::{BufMut, Bytes};
 use bytestring::ByteString;
 use inbox_api::{PendingWill, SessionVersion};
+use std::net::IpAddr;
 use std::sync::Arc;
 
 const FORMAT: u8 = 2;
 const WITHOUT_OWNER: u8 = 1;
-/// Flag above the 32 bits of the will delay.
+/// Flags above the 32 bits of the will delay.
 const HAS_CERTIFICATES: u64 = 1 << 32;
-/// First format version of the Raft log with [`HAS_CERTIFICATES`].
-pub(crate) const CERTIFICATES_FORMAT: u32 = 5;
+const HAS_ADDRESS: u64 = 1 << 33;
+/// First format version of the Raft log with [`HAS_CERTIFICATES`] and [`HAS_ADDRESS`].
+pub(crate) const PEER_FORMAT: u32 = 5;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct WillRecord {
@@ -42,22 +44,35 @@ pub(crate) fn decode_key(key: &[u8]) -> Option<SessionVersion> {
 }
 
 pub(crate) fn encode_will(will: &PendingWill, out: &mut impl BufMut) {
-    let flag = if will.certificates.is_empty() { 0 } else { HAS_CERTIFICATES };
-    put_varint(out, u64::from(will.delay_secs) | flag);
+    let has_certificates = if will.certificates.is_empty() { 0 } else { HAS_CERTIFICATES };
+    let has_address = if will.address.is_some() { HAS_ADDRESS } else { 0 };
+    put_varint(out, u64::from(will.delay_secs) | has_certificates | has_address);
     put_varint(out, will.expiry_secs.map_or(0, |secs| u64::from(secs) + 1));
     let mut message = Vec::with_capacity(will.message.encoded_len_max());
     will.message.encode_to(&mut message);
     put_prefixed(out, &message);
-    if flag != 0 {
+    if has_certificates != 0 {
         put_varint(out, will.certificates.len() as u64);
         will.certificates.iter().for_each(|der| put_prefixed(out, der));
     }
+    match will.address {
+        Some(IpAddr::V4(address)) => put_prefixed(out, &address.octets()),
+        Some(IpAddr::V6(address)) => put_prefixed(out, &address.octets()),
+        None => {}
+    }
+}
+
+fn read_address(r: &mut Reader) -> Result<IpAddr, WireError> {
+    let octets = r.prefixed()?;
+    let v4 = <[u8; 4]>::try_from(&octets[..]).map(IpAddr::from);
+    let address = v4.or_else(|_| <[u8; 16]>::try_from(&octets[..]).map(IpAddr::from));
+    address.map_err(|_| WireError::Invalid { what: "the length of an IP address", value: octets.len() as u64 })
 }
 
 pub(crate) fn decode_will(r: &mut Reader) -> Result<PendingWill, WireError> {
     let value = r.varint()?;
-    let delay_secs =
-        u32::try_from(value & !HAS_CERTIFICATES).map_err(|_| WireError::Invalid { what: "a will delay", value })?;
+    let delay_secs = u32::try_from(value & !(HAS_CERTIFICATES | HAS_ADDRESS))
+        .map_err(|_| WireError::Invalid { what: "a will delay", value })?;
     let expiry_secs = match r.varint()? {
         0 => None,
         n => Some(u32::try_from(n - 1).map_err(|_| WireError::Invalid { what: "a message expiry", value: n })?),
@@ -68,6 +83,7 @@ pub(crate) fn decode_will(r: &mut Reader) -> Result<PendingWill, WireError> {
         expiry_secs,
         owner: ByteString::new(),
         certificates: if value & HAS_CERTIFICATES == 0 { Vec::new() } else { read_list(r, Reader::prefixed)? },
+        address: if value & HAS_ADDRESS == 0 { None } else { Some(read_address(r)?) },
     })
 }
 
@@ -109,6 +125,7 @@ mod tests {
         #[test]
         fn wills_round_trip(due in prop::option::of(1u64..), delay_secs in any::<u32>(), expiry_secs in any::<Option<u32>>(),
                             owner in ".{0,20}", certificates in prop::collection::vec(".{0,20}", 0..3),
+                            address in any::<Option<IpAddr>>(),
                             payload in prop::collection::vec(any::<u8>(), 0..50)) {
             let message = Message {
                 topic: TopicName::new("a/b").unwrap(),
@@ -124,7 +141,7 @@ mod tests {
             let record = WillRecord {
                 id: ClientKey { tenant: TenantId::default(), client: ClientId::new("c").unwrap() },
                 due: due.map(WallMs),
-                will: PendingWill { message, delay_secs, expiry_secs, owner, certificates },
+                will: PendingWill { message, delay_secs, expiry_secs, owner, certificates, address },
             };
             prop_assert_eq!(decode(encode(&record.id, &record.will.owner, record.due, &record.will).into()), Ok(record));
         }

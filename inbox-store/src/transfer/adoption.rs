@@ -106,8 +106,8 @@ pub(crate) const RESTORED_FORMAT: u32 = 4;
 pub(crate) const RESUMABLE_FORMAT: u32 = 5;
 
 fn put_will(out: &mut impl BufMut, record: &WillRecord) {
-    // The importing cluster may have nodes that can't read certificates.
-    let will = PendingWill { certificates: Vec::new(), ..record.will.clone() };
+    // The importing cluster may have nodes that can't read certificates and addresses.
+    let will = PendingWill { certificates: Vec::new(), address: None, ..record.will.clone() };
     put_prefixed(out, &will::encode(&record.id, &will.owner, record.due, &will));
 }
 

@@ -297,10 +297,14 @@ async fn a_snapshot_knows_whether_a_shared_subscription_has_chosen_a_session() {
 }
 
 #[tokio::test]
-async fn the_certificates_of_a_will_are_stored_only_if_all_nodes_can_read_them() {
-    let will = PendingWill { owner: "ann".into(), certificates: vec!["leaf".into(), "issuer".into()], ..will(9) };
-    let count = |node: &Node| node.store.view(&inbox("c"), 0, 0).unwrap().unwrap().will.unwrap().certificates.len();
-    for (format, stored) in [(NEWEST_LOG_FORMAT, 2), (4, 0)] {
+async fn the_certificates_and_the_address_of_a_will_are_stored_only_if_all_nodes_can_read_them() {
+    let (certificates, address) = (vec!["leaf".into(), "issuer".into()], Some("192.0.2.7".parse().unwrap()));
+    let will = PendingWill { owner: "ann".into(), certificates, address, ..will(9) };
+    let count = |node: &Node| {
+        let will = node.store.view(&inbox("c"), 0, 0).unwrap().unwrap().will.unwrap();
+        (will.certificates.len(), will.address)
+    };
+    for (format, stored) in [(NEWEST_LOG_FORMAT, (2, address)), (4, (0, None))] {
         let (node, _) = Node::restricted(format);
         node.attach(inbox_api::Attach { will: Some(will.clone()), ..attach("c", 100) }).await;
         assert_eq!(count(&node), stored);
@@ -308,7 +312,7 @@ async fn the_certificates_of_a_will_are_stored_only_if_all_nodes_can_read_them()
     let (node, _) = Node::restricted(4);
     let state = session().state.map(|state| ImportedState { will: Some(DueWill { will, due: None }), ..state });
     node.store.import(ImportedSession { state, ..session() }).await.unwrap();
-    assert_eq!(count(&node), 0);
+    assert_eq!(count(&node), (0, None));
 }
 
 #[tokio::test]

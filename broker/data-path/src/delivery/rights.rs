@@ -89,6 +89,8 @@ impl Node {
         if let Some(rules) = self.access.will_rules(client, &will.message) {
             Arc::make_mut(&mut will.message).expires_at = Some(encode(rules, name_tag(client)));
         }
+        // A bridge has no address.
+        will.address = Some(peer.addr.ip()).filter(|address| !address.is_unspecified());
         // A will without a delay waits too, after a shutdown or a crash. The TLS handshake limits a chain to 64 KiB.
         if let Some(tls) = &peer.tls {
             will.certificates = tls.chain().map(Bytes::copy_from_slice).collect();
@@ -106,7 +108,7 @@ impl Node {
 
     /// Returns whether a client may publish its will now. Its permissions may have changed since its CONNECT.
     pub(crate) fn may_publish_will(&self, client: &ClientKey, will: &PendingWill) -> bool {
-        let PendingWill { message: will, owner, certificates, .. } = will;
+        let PendingWill { message: will, owner, certificates, address, .. } = will;
         let allows = |rights: &Permissions| rights.may_publish(&will.topic, will.qos, will.retain);
         let is_allowed = match will.expires_at.and_then(decode) {
             Some((rules, tag)) => {
@@ -115,7 +117,8 @@ impl Node {
             }
             None => self.stored_rights(client, owner).iter().any(allows) && !self.is_banned(client, owner),
         };
-        is_allowed && !is_chain_revoked(&self.tls, certificates)
+        let ban = self.bans.find(&client.tenant, "", &[], *address, self.calendar.wall());
+        is_allowed && ban.is_none() && !is_chain_revoked(&self.tls, certificates)
     }
 
     /// Returns the client under the name with which it has set its will, or under several if the will doesn't tell.

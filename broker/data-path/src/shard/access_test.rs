@@ -1157,3 +1157,14 @@ async fn a_ban_of_the_unspecified_address_affects_neither_bridges_nor_wills() {
     drop(cluster.connect(0, with_will(clean(Version::V5, "device"))).await);
     assert_eq!(bridge.payload().await, "will");
 }
+
+#[tokio::test]
+async fn a_ban_of_an_address_cancels_the_wills_of_its_clients() {
+    let cluster = Cluster::start(1).await;
+    let Member { node, at, .. } = &cluster.members[0];
+    let device = cluster.connect(0, with_will(clean(Version::V5, "device"))).await;
+    // The shards are not told, as if the client's node had stalled.
+    node.bans.set(&TenantId::default(), BanKind::Address, &at.ip().to_string(), Some(WallMs(u64::MAX)));
+    drop(device);
+    until("the will is dropped", || node.metrics.node().dropped.get(counters::WILL_NOT_AUTHORIZED) == 1).await;
+}

@@ -54,6 +54,7 @@ impl ClientWithWill {
             expiry_secs: None,
             owner: "".into(),
             certificates: Vec::new(),
+            address: None,
         };
         let started = self.world.now();
         // Without an answer to the request it is unknown whether the will was stored, so the simulation does not record
