@@ -16,6 +16,7 @@ mod merge;
 mod names;
 mod operator;
 mod regions;
+mod revivals;
 mod revocations;
 mod setup;
 mod shrink;

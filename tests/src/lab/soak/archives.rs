@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 
 const STORE: &str = "retain";
 /// Nanoseconds for which a replica may have lagged when its node stops.
-const LAG: u64 = 5_000_000_000;
+pub(super) const LAG: u64 = 5_000_000_000;
 
 /// Recovers the retained messages twice on a node that has missed one of them. Another node has that message, and
 /// misses both recoveries.
@@ -132,14 +132,7 @@ impl Diverged {
         ledger.fetch(site, "data")?;
         // The survivors must have the user.
         streams::until_replicated(site)?;
-        let (start, mut nodes) = (Instant::now(), None);
-        while nodes.is_none() && start.elapsed() < TIMEOUT {
-            site.pass(Duration::from_millis(500))?;
-            let (_, status) = site.run(&["status"])?;
-            let is_spread = status.contains("8 of 8 ranges serve") && !status.contains("spreading");
-            nodes = replicas(site, range).filter(|_| is_spread);
-        }
-        let Some(nodes) = nodes else { return ledger.close(site).map(|()| None) };
+        let Some(nodes) = spread_replicas(site, range)? else { return ledger.close(site).map(|()| None) };
 
         let (mqtt, tenant) = (site.cluster.mqtt(nodes[0]), ledger.tenant.clone());
         let mut sensor = site.retry(move |_, _| login(mqtt, &tenant, Connect::clean(Level::V5, "hasty")))?;
@@ -192,6 +185,18 @@ impl Diverged {
         ledger.collect(site, "data", "the import of diverged archives")?;
         ledger.close(site)
     }
+}
+
+/// Waits for the end of the move to eight ranges, and returns the [`replicas`] of one. Returns `None` after a timeout.
+pub(super) fn spread_replicas(site: &mut Site<'_>, range: u64) -> io::Result<Option<Vec<usize>>> {
+    let (start, mut nodes) = (Instant::now(), None);
+    while nodes.is_none() && start.elapsed() < TIMEOUT {
+        site.pass(Duration::from_millis(500))?;
+        let (_, status) = site.run(&["status"])?;
+        let is_spread = status.contains("8 of 8 ranges serve") && !status.contains("spreading");
+        nodes = replicas(site, range).filter(|_| is_spread);
+    }
+    Ok(nodes)
 }
 
 /// Returns the members with a replica of a session range, beginning with its leader. Returns `None` during an election,

@@ -138,7 +138,12 @@ pub(super) static KINDS: &[Kind] = &[
         &[("nodes", &["3", "4", "5"]), ("await", &["yes", "no"]), HOW],
     ),
     action("recover", Disasters, disasters::recover, &[("old", &["returns", "gone", "diverged"]), HOW]),
-    action("recover-one-store", Disasters, disasters::recover_one_store, &[("store", &["dist", "inbox", "retain"])]),
+    action(
+        "recover-one-store",
+        Disasters,
+        disasters::recover_one_store,
+        &[("store", &["dist", "inbox", "retain"]), ("missed", &["subscription", "departure", "deletion"])],
+    ),
     action("add-access", Access, access::add, &[SUBJECT, HOW]),
     action("remove-access", Access, access::remove, &[SUBJECT, HOW]),
     action("change-password", Access, access::change_password, &[("meanwhile", &["nothing", "remove"])]),

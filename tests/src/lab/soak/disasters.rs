@@ -4,7 +4,7 @@ use super::accounting::{Ledger, SLEEPER};
 use super::archives::Diverged;
 use super::faults::FaultKind;
 use super::site::{CLIENTS, RUN, Site, TIMEOUT};
-use super::{access, archives, bridge, groups, setup, streams, tenants};
+use super::{access, archives, bridge, groups, revivals, setup, streams, tenants};
 use crate::lab::checker::Loss;
 use crate::wire::{Connect, Level};
 use serde_json::Value;
@@ -211,6 +211,12 @@ pub(super) fn recover_one_store(site: &mut Site<'_>) -> io::Result<()> {
     }
     if site.step.is("store", "retain") {
         return site.without_fault(archives::miss_two_recoveries);
+    }
+    if site.step.is("store", "inbox") && site.step.is("missed", "deletion") {
+        return site.without_fault(revivals::revive_deleted_tenant);
+    }
+    if site.step.is("store", "inbox") && site.step.is("missed", "departure") {
+        return site.without_fault(groups::end_revived_session);
     }
     site.without_fault(|site| {
         let (mut ledger, stale) = (Ledger::open(site)?, site.draw_working()?);

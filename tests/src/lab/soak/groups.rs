@@ -6,6 +6,7 @@
 
 use super::faults::FaultKind;
 use super::names::sign;
+use super::revivals::Lagging;
 use super::site::{Site, TIMEOUT};
 use super::tenants::{add_user, login, request};
 use crate::Client;
@@ -220,10 +221,10 @@ impl Group {
         Ok(members.iter().find(|id| !is_idle(id)).map(|id| format!("jobs stay in the queue of {id}: {page}")))
     }
 
-    /// Reconnects the worker until all jobs have arrived and the queues of `members` are empty, and deletes the tenant.
-    /// Each time, `others` connects clients that stay as long as the worker.
-    fn collect(
-        self,
+    /// Reconnects the worker until all jobs have arrived and the queues of `members` are empty. Each time, `others`
+    /// connects clients that stay as long as the worker.
+    fn require_jobs(
+        &self,
         site: &mut Site<'_>,
         members: &'static [&'static str],
         others: fn(&Self, SocketAddr) -> io::Result<Vec<Client>>,
@@ -236,7 +237,17 @@ impl Group {
                 let missing = tally.acknowledged.iter().filter(|job| !tally.deliveries.contains_key(*job)).count();
                 Ok(backlog.or_else(|| (missing > 0).then(|| format!("{missing} QoS 2 jobs have reached no member"))))
             })
-        })?;
+        })
+    }
+
+    /// Like [`Self::require_jobs`], and then checks for duplicates and deletes the tenant.
+    fn collect(
+        self,
+        site: &mut Site<'_>,
+        members: &'static [&'static str],
+        others: fn(&Self, SocketAddr) -> io::Result<Vec<Client>>,
+    ) -> io::Result<()> {
+        self.require_jobs(site, members, others)?;
         let acknowledged = self.tally().acknowledged.len();
         let repeated = self.tally().deliveries.values().filter(|count| **count > 1).count();
         site.note(format!("  {acknowledged} QoS 2 jobs were acknowledged"));
@@ -262,6 +273,36 @@ pub(super) fn end_sessions(site: &mut Site<'_>) -> io::Result<()> {
         let end = |number: usize| login(mqtt, &group.tenant, Connect::clean(Level::V5, &format!("leaver-{number}")));
         (0..LEAVERS).map(end).collect()
     })
+}
+
+/// Ends the session of a member with jobs, brings it back with its earlier queue, and ends it again with new jobs. The
+/// worker must get these too, although its range remembers other jobs from the same places in that queue.
+pub(super) fn end_revived_session(site: &mut Site<'_>) -> io::Result<()> {
+    let Some(lagging) = Lagging::draw(site, WORKER)? else { return Ok(()) };
+    let group = Group { is_exact: false, ..Group::open(site)? };
+    let enter = |site: &mut Site<'_>| {
+        let id = lagging.client.clone();
+        group.retry(site, move |group, mqtt, _| {
+            let mut member = login(mqtt, &group.tenant, Connect::persistent(Level::V5, &id))?;
+            join(&mut member, 1)?;
+            member.disconnect()
+        })?;
+        site.pass(TAKES_EFFECT)
+    };
+    let leave_jobs = |site: &mut Site<'_>| {
+        let id = lagging.client.clone();
+        group.queue(site, 20)?;
+        group
+            .retry(site, move |group, mqtt, _| login(mqtt, &group.tenant, Connect::clean(Level::V5, &id)).map(drop))?;
+        group.require_jobs(site, &[WORKER], |_, _| Ok(Vec::new()))
+    };
+    enter(site)?;
+    lagging.undo(site, leave_jobs)?;
+    group.tally().acknowledged.clear();
+    group.tally().unreleased.clear();
+    enter(site)?;
+    leave_jobs(site)?;
+    site.insist(&["tenant", "delete", &group.tenant, "--yes"])
 }
 
 /// Queues jobs for offline members that may not receive them, and connects these one after the other. The jobs of the
