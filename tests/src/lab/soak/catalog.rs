@@ -149,7 +149,12 @@ pub(super) static KINDS: &[Kind] = &[
     action("change-password", Access, access::change_password, &[("meanwhile", &["nothing", "remove"])]),
     action("reuse-name", Access, access::reuse_name, &[("of", &["user", "client"])]),
     action("grant-while-away", Access, access::grant_while_away, &[("by", &["rules", "adoption"])]),
-    action("revoke-while-cut-off", Access, revocations::while_cut_off, &[("reads", &["queue", "stream"])]),
+    action(
+        "revoke-while-cut-off",
+        Access,
+        revocations::while_cut_off,
+        &[("reads", &["queue", "stream"]), ("writes", &["nothing", "retained"])],
+    ),
     action("deny-subscription", Access, revocations::deny_subscription, &[]),
     action("deny-will", Access, revocations::deny_will, &[]),
     action("remove-worker", Access, revocations::remove_worker, &[]),

@@ -81,7 +81,7 @@ fn remove_user(site: &mut Site<'_>, tenant: &str, user: &str) -> io::Result<()> 
 }
 
 /// Removes, bans and restricts three users whose node is cut off, and then publishes a message. None of them may get it
-/// from its queue or from a stream when the node returns.
+/// from its queue or from a stream when the node returns, or leave a retained message there.
 pub(super) fn while_cut_off(site: &mut Site<'_>) -> io::Result<()> {
     site.without_fault(|site| {
         let (tenant, any, reads_stream) = (site.fresh_name(), site.draw_working()?, site.step.is("reads", "stream"));
@@ -92,16 +92,24 @@ pub(super) fn while_cut_off(site: &mut Site<'_>) -> io::Result<()> {
         if reads_stream {
             site.insist(&["stream", "create", "side", "secret", "--max-size", "1MB", "--tenant", &tenant])?;
         }
-        let mut clients = Vec::new();
+        let (mut clients, mut writers, mqtt) = (Vec::new(), Vec::new(), site.cluster.mqtt(node));
+        let retains = site.step.is("writes", "retained");
         for user in ["removed", "banned", "denied"] {
             let (session, filter) = if reads_stream {
                 (Connect::clean(Level::V5, user), format!("$share/stream:side:{user}/#"))
             } else {
                 (Connect::persistent(Level::V5, user), "secret".to_owned())
             };
-            let mut client = connect(site, site.cluster.mqtt(node), &tenant, session)?;
+            let mut client = connect(site, mqtt, &tenant, session)?;
             subscribe(&mut client, &filter)?;
             clients.push((user, client));
+            if retains {
+                let (name, id) = (format!("{tenant}/{user}"), format!("{user}-writer"));
+                let writer = site.retry(move |_, _| {
+                    Client::connect(mqtt, &Connect { login: Some((&name, PASSWORD)), ..Connect::clean(Level::V5, &id) })
+                })?;
+                writers.push((user, writer));
+            }
         }
         // A node takes more care with the first message of a connection.
         publish(site, &tenant, ALLOWED)?;
@@ -119,8 +127,23 @@ pub(super) fn while_cut_off(site: &mut Site<'_>) -> io::Result<()> {
         if site.victim().is_some() {
             publish(site, &tenant, "published after the revocation")?;
         }
+        if retains && site.victim().is_some() {
+            // The node may have closed these connections. Otherwise, it answers a PINGREQ once it has read the message.
+            writers.retain_mut(|(user, writer)| writer.publish(&format!("left/{user}"), "revoked", 0, true).is_ok());
+            writers = site.beside_clients(TIMEOUT, move || {
+                writers.retain_mut(|(_, writer)| writer.drain().is_ok());
+                writers
+            })?;
+            site.note(format!("  {} revoked users have published at the cut-off node", writers.len()));
+        }
         site.end_fault()?;
         site.until_healthy()?;
+        if retains {
+            let page = ask(site, format!("GET /api/v1/retained?filter=%23&tenant={tenant}"), Value::Null)?;
+            if page["messages"] != json!([]) {
+                site.load.report(Breach::Access, format!("revoked users have left retained messages: {page}"));
+            }
+        }
         for (user, reader) in readers {
             // The node has caught up when the other two are gone. This one stays connected until its tenant is deleted.
             if user == "denied" {
