@@ -66,23 +66,28 @@ impl RetainStore {
         Self { in_cluster: true, ..self }
     }
 
-    /// Proposes to set or clear a retained message.
+    /// Proposes to set or clear a retained message, which has `waited` on this node since it arrived.
     fn set(
         &self,
         tenant: &TenantId,
         message: &Message,
         from: ConnectionOrder,
+        waited: Duration,
         encode: fn(&TenantId, &Message, &Sent, Option<u64>) -> Bytes,
     ) -> impl Future<Output = Result<(), RetainError>> + use<> {
         let topics_max = self.config.topics_max;
+        let sent = match waited >= CLEARLY_LATER {
+            true => Sent { from, at: WallMs(self.clock.wall().0.saturating_sub(waited.as_millis() as u64)) },
+            false => self.sent(from),
+        };
         // A refused change is not repeated here, because it might overtake a later change of the same topic.
-        let change = self.range.mutate(encode(tenant, message, &self.sent(from), topics_max));
+        let change = self.range.mutate(encode(tenant, message, &sent, topics_max));
         let (clock, began) = (Arc::clone(&self.clock), self.clock.now());
         async move {
             match reply(change.await)? {
                 // The change was on its way for so long that it counts as applied, and then replaced by a later one.
                 // After a shorter time, a refusal means that a clock is wrong, and is an error.
-                Reply::Outdated if clock.now().duration_since(began) >= CLEARLY_LATER => Ok(()),
+                Reply::Outdated if waited + clock.now().duration_since(began) >= CLEARLY_LATER => Ok(()),
                 reply => changed(reply, topics_max),
             }
         }
@@ -96,7 +101,7 @@ impl RetainStore {
 
     /// Delivers a message to the subscribers at once, on a node that is not in a cluster.
     fn publish_alone(&self, tenant: &TenantId, message: Arc<Message>, from: ConnectionOrder) -> RetainFuture {
-        let set = || message.retain.then(|| self.set(tenant, &message, from, Command::encode_set));
+        let set = || message.retain.then(|| self.set(tenant, &message, from, Duration::ZERO, Command::encode_set));
         let (position, change) = self.figures.order.publish(tenant, &message, set);
         let Some(change) = change else { return Box::pin(std::future::ready(Ok(()))) };
         let mut settles = Settles { figures: Arc::clone(&self.figures), position, is_applied: false };
@@ -154,7 +159,7 @@ impl RetainStore {
     ///
     /// This call does not deliver the message to subscribers; [`RetainStore::publish`] does.
     pub fn retain(&self, tenant: &TenantId, message: Arc<Message>, from: ConnectionOrder) -> RetainFuture {
-        Box::pin(self.set(tenant, &message, from, Command::encode_set))
+        Box::pin(self.set(tenant, &message, from, Duration::ZERO, Command::encode_set))
     }
 
     /// Sets a retained message whose client has sent it again, because the connection broke before the acknowledgement.
@@ -202,11 +207,23 @@ impl RetainStore {
     /// retained messages in that order too. A message without the RETAIN flag has its place in the order, but is not
     /// stored. In a cluster, an [outdated](RetainError::Outdated) message reaches no subscriber.
     pub fn publish(&self, tenant: &TenantId, message: Arc<Message>, from: ConnectionOrder) -> RetainFuture {
+        self.publish_late(tenant, message, from, Duration::ZERO)
+    }
+
+    /// Like [`RetainStore::publish`], for a message that has `waited` on this node. It replaces nothing that other
+    /// nodes have retained in the meantime.
+    pub fn publish_late(
+        &self,
+        tenant: &TenantId,
+        message: Arc<Message>,
+        from: ConnectionOrder,
+        waited: Duration,
+    ) -> RetainFuture {
         if !self.in_cluster {
             return self.publish_alone(tenant, message, from);
         }
         if message.retain {
-            return Box::pin(self.set(tenant, &message, from, Command::encode_set_and_tell));
+            return Box::pin(self.set(tenant, &message, from, waited, Command::encode_set_and_tell));
         }
         let told = self.range.mutate(Command::encode_tell(tenant, &message));
         Box::pin(async move { reply(told.await).map(drop) })

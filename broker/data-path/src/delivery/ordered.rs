@@ -50,6 +50,7 @@ impl Held {
         tenant: &TenantId,
         message: Arc<Message>,
         from: ConnectionOrder,
+        waited: Duration,
     ) -> RetainFuture {
         if !node.other_nodes.is_in_cluster() {
             return node.retain.publish(tenant, message, from);
@@ -59,7 +60,7 @@ impl Held {
         let behind = node.other_nodes.with_unconfirmed(topic);
         let earlier: Vec<_> = keys.iter().filter_map(|key| self.last.get(key).cloned()).collect();
         if behind.is_empty() && earlier.is_empty() {
-            return node.retain.publish(tenant, message, from);
+            return node.retain.publish_late(tenant, message, from, waited);
         }
         let (node, tenant, sent) = (Arc::clone(node), tenant.clone(), CancellationToken::new());
         self.last.extend(keys.map(|key| (key, sent.clone())));
@@ -68,7 +69,7 @@ impl Held {
             let delivered = join_all(behind.into_iter().map(|to| node.other_nodes.has_delivered(to)));
             drop(tokio::time::timeout(HOLD_MAX, delivered).await);
             join_all(earlier.iter().map(CancellationToken::cancelled)).await;
-            let published = node.retain.publish(&tenant, message, from);
+            let published = node.retain.publish_late(&tenant, message, from, waited);
             drop(sent);
             node.ordering.lock().forget_sent(keys);
             published.await

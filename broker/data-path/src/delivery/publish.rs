@@ -21,6 +21,7 @@ use inbox_api::{InboxError, Insert, Origin};
 use retain_store::api::{RetainError, RetainFuture};
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 use stream_api::StreamId;
 
 /// Message to publish, and all that its way to the receivers depends on.
@@ -29,6 +30,8 @@ pub(crate) struct Publication<'a> {
     pub(crate) message: &'a Arc<Message>,
     /// Connection over which the publisher sent the message.
     pub(crate) source: PublisherConnection,
+    /// Time for which a QoS 0 message has waited for a confirmation.
+    pub(crate) waited: Duration,
     /// Session of the publisher, if it is connected to this node. Its own subscriptions with No Local don't match.
     pub(crate) publisher: Option<SessionRef>,
     pub(crate) path: DeliveryPath,
@@ -47,6 +50,7 @@ impl<'a> Publication<'a> {
             tenant,
             message,
             source: PublisherConnection { connection, is_recent: false },
+            waited: Duration::ZERO,
             publisher: None,
             path: DeliveryPath { ordered: true, queued: true },
             reach: Reach::All,
@@ -149,7 +153,7 @@ impl Node {
         receivers: &mut Receivers,
         courier: &mut impl Courier,
     ) -> Result<Dispatched, DiskFull> {
-        let Publication { tenant, message, source, reach, .. } = publication;
+        let Publication { tenant, message, source, waited, reach, .. } = publication;
         let path = publication.path;
 
         // Keep the order: earlier messages of the publisher leave first. Under the lock, the stores of the retained
@@ -162,7 +166,7 @@ impl Node {
         // Retain the message, and deliver it in the order of the retained messages. This comes before the search for
         // persistent sessions: a session subscribes first and reads the retained messages later, so it misses nothing.
         let held = order.as_mut().filter(|_| matches!(reach, Reach::All | Reach::Rest(_)));
-        let mut retained = held.map(|held| held.publish(self, tenant, Arc::clone(message), source.connection));
+        let mut retained = held.map(|held| held.publish(self, tenant, Arc::clone(message), source.connection, waited));
 
         // Find the other receivers.
         let count = self.find_receivers(&publication, receivers);

@@ -22,7 +22,7 @@ use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 /// Message whose delivery to connected clients is deferred.
 pub(super) struct Deferred {
@@ -146,6 +146,7 @@ impl Shard {
             tenant: &tenant,
             message: &message,
             source,
+            waited: Duration::ZERO,
             publisher: None,
             path,
             reach: Reach::Rest(&lists),

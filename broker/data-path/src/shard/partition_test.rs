@@ -5,7 +5,7 @@ use crate::testing::{Cluster, Device, Fate, Member, clean, persistent, publish, 
 use async_trait::async_trait;
 use base_types::{ClientId, ClientKey, QoS, TenantId};
 use mqtt_auth::{Access, AccessConfig, Answer, ConnectInfo, Grant, Provider, UserName};
-use mqtt_codec::{Connect, Disconnect, Packet, ReasonCode, Version};
+use mqtt_codec::{Connect, Disconnect, Packet, Publish, ReasonCode, Version};
 use retain_store::RetainConfig;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -190,4 +190,25 @@ async fn a_will_does_not_overtake_a_message_that_waits_for_a_confirmation() {
     to_inboxes.is_electing.store(false, Ordering::Relaxed);
     assert_eq!(watcher.payload().await, "online");
     assert_eq!(watcher.payload().await, "will");
+}
+
+#[tokio::test]
+async fn a_retained_message_that_waits_for_a_confirmation_does_not_replace_a_newer_one() {
+    let cluster = Cluster::start(2).await;
+    let Member { node, to_inboxes, .. } = &cluster.members[1];
+    let retained = |topic, payload, qos, id| Publish { retain: true, ..publish(topic, payload, qos, id) };
+    let mut other = cluster.connect(0, clean(Version::V5, "other")).await;
+    let mut device = cluster.connect(1, clean(Version::V5, "device")).await;
+    to_inboxes.is_electing.store(true, Ordering::Relaxed);
+    cluster.skip(Duration::from_secs(1));
+    device
+        .send_together(["both", "own"].map(|topic| Packet::Publish(retained(topic, "old", QoS::AtMostOnce, 0))))
+        .await;
+    until("the messages wait", || node.unrouted.count() == 2).await;
+    cluster.skip(Duration::from_secs(3));
+    other.publish(retained("both", "new", QoS::AtLeastOnce, 1)).await;
+    to_inboxes.is_electing.store(false, Ordering::Relaxed);
+    until("the message without a rival is retained", || node.retain.topic_count() == 2).await;
+    other.subscribe("both", QoS::AtMostOnce).await;
+    assert_eq!(other.payload().await, "new");
 }

@@ -26,7 +26,7 @@ use std::cell::{RefCell, RefMut};
 use std::collections::VecDeque;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
 
 /// Message that a session accepted from its client.
@@ -39,6 +39,8 @@ pub(super) struct Published {
     pub(super) inbound: Option<PacketId>,
     /// Whether the client is allowed to publish this message.
     pub(super) ruling: Ruling,
+    /// See [`Publication::waited`]. Messages with QoS 1 and 2 count as published when they are acknowledged.
+    pub(super) waited: Duration,
 }
 
 impl Published {
@@ -231,7 +233,7 @@ impl Shard {
     /// Publishes a message of the client.
     #[inline]
     fn publish(self: &Rc<Self>, batch: &mut Batch<'_>, published: Published) {
-        let Published { op, mut message, inbound, .. } = published;
+        let Published { op, mut message, inbound, waited, .. } = published;
         if let Some(op) = op
             && batch.conn.borrow().publishing().is_some_and(|publishing| publishing.has_unanswered)
         {
@@ -255,6 +257,7 @@ impl Shard {
             tenant: &batch.share.tenant.id,
             message: &message,
             source: batch.source,
+            waited,
             publisher: Some(batch.me),
             path,
             reach: if is_deferred { Reach::First } else { Reach::All },

@@ -13,6 +13,7 @@ use mqtt_codec::Packet;
 use mqtt_session::{Action, CloseReason, Delivery, Event};
 use std::collections::VecDeque;
 use std::rc::Rc;
+use std::time::Duration;
 use telemetry::PacketKind;
 use tracing::debug;
 
@@ -95,7 +96,7 @@ impl Shard {
                         let is_allowed = permissions.may_publish(&message.topic, message.qos, message.retain);
                         let decided = conn.may_publish(&message);
                         let ruling = if is_allowed { decided.unwrap_or(Ruling::Allowed) } else { Ruling::Denied };
-                        let next = Published { op, message, inbound, ruling };
+                        let next = Published { op, message, inbound, ruling, waited: Duration::ZERO };
                         match decided {
                             Some(_) => published.push(next),
                             None => self.ask_first(conn, Asked::Publish(next)),

@@ -127,7 +127,11 @@ impl Shard {
                     !fresh || pass.closed().is_none() && self.node.confirmation.covers(at.now, *since)
                 };
                 let count = unrouted.iter().take_while(|waiting| covered(waiting)).count();
-                let waited: Vec<_> = unrouted.drain(..count).map(|(_, published)| published).collect();
+                let timed = |(since, next): (Instant, Published)| match next.op {
+                    None => Published { waited: at.now.saturating_duration_since(since), ..next },
+                    Some(_) => next,
+                };
+                let waited: Vec<_> = unrouted.drain(..count).map(timed).collect();
                 waited.iter().for_each(|next| self.node.unrouted.leave(next.message.cost()));
                 if unrouted.is_empty() {
                     // An empty queue keeps no memory.
