@@ -6,6 +6,7 @@ use super::connection::Conn;
 use super::outcome::origin;
 use super::topic_order::TopicOrder;
 use super::turns::Share;
+use super::unrouted::Unrouted;
 use super::{Moment, Shard};
 use crate::delivery::batch::BatchTarget;
 use crate::delivery::gate::{NotAdmitted, Pass, Permit};
@@ -53,9 +54,7 @@ impl Published {
 /// subscription routes.
 #[derive(Default)]
 pub(super) struct Publishing {
-    /// Messages that wait until this node has confirmed that it knows all subscription routes, each with the time of
-    /// its arrival.
-    pub(super) unrouted: VecDeque<(Instant, Published)>,
+    pub(super) unrouted: Unrouted,
     /// Whether `unrouted` takes too long for a DISCONNECT to wait behind it.
     pub(super) is_slow: bool,
     /// Dropped when `unrouted` is empty, which ends the wait of the connection's will.

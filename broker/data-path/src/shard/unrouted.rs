@@ -7,13 +7,14 @@ use super::{Moment, Shard};
 use crate::delivery::confirmation::FRESH_WAIT;
 use crate::delivery::gate::{Closed, Entrance, Pass};
 use crate::records::counters;
-use base_types::QoS;
+use base_types::{QoS, TopicName};
 use inbox_api::WillFate;
 use mqtt_auth::Ruling;
 use mqtt_codec::ReasonCode;
 use mqtt_session::{Event, PublishOutcome};
 use std::cell::RefCell;
-use std::collections::VecDeque;
+use std::collections::hash_map::Entry;
+use std::collections::{HashMap, VecDeque};
 use std::pin::pin;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
@@ -26,6 +27,53 @@ use tracing::debug;
 const UNROUTED_MAX: usize = 256;
 /// Maximum time for which DISCONNECT waits behind messages. Until it is handled, a failure would publish the will.
 const DISCONNECT_WAITS: Duration = if cfg!(test) { FRESH_WAIT } else { Duration::from_millis(250) };
+
+/// Messages of one connection that wait for a confirmation.
+#[derive(Default)]
+pub(super) struct Unrouted {
+    /// The messages, each with the time of its arrival.
+    messages: VecDeque<(Instant, Published)>,
+    /// Number of messages for each topic.
+    topics: HashMap<TopicName, usize>,
+}
+
+impl Unrouted {
+    pub(super) fn is_empty(&self) -> bool {
+        self.messages.is_empty()
+    }
+
+    /// Returns when the first message arrived.
+    fn since(&self) -> Option<Instant> {
+        self.messages.front().map(|(since, _)| *since)
+    }
+
+    fn push(&mut self, now: Instant, next: Published) {
+        *self.topics.entry(next.message.topic.clone()).or_default() += 1;
+        self.messages.push_back((now, next));
+    }
+
+    /// Removes the first messages, as long as `is_due` accepts the time of their arrival.
+    fn take_while(&mut self, now: Instant, is_due: impl Fn(Instant) -> bool) -> Vec<Published> {
+        let count = self.messages.iter().take_while(|(since, _)| is_due(*since)).count();
+        let timed = |(since, next): (Instant, Published)| match next.op {
+            None => Published { waited: now.saturating_duration_since(since), ..next },
+            Some(_) => next,
+        };
+        let taken: Vec<_> = self.messages.drain(..count).map(timed).collect();
+        if self.is_empty() {
+            // An empty queue keeps no memory.
+            *self = Self::default();
+            return taken;
+        }
+        for next in &taken {
+            match self.topics.entry(next.message.topic.clone()) {
+                Entry::Occupied(last) if *last.get() == 1 => _ = last.remove(),
+                entry => _ = entry.and_modify(|count| *count -= 1),
+            }
+        }
+        taken
+    }
+}
 
 impl Conn {
     /// Lets DISCONNECT end the connection although messages still wait.
@@ -49,7 +97,7 @@ impl Conn {
     /// are still routed after their connection has ended.
     pub(super) fn when_routed(&mut self) -> Option<oneshot::Receiver<()>> {
         let publishing = &mut self.rare.as_mut()?.publishing;
-        publishing.unrouted.iter().any(|(_, next)| next.op.is_none()).then(|| {
+        publishing.unrouted.messages.iter().any(|(_, next)| next.op.is_none()).then(|| {
             let (routed, receiver) = oneshot::channel();
             publishing.routed = Some(routed);
             receiver
@@ -90,18 +138,17 @@ impl Shard {
             return;
         }
         let (me, unrouted) = (conn_ref.me, &mut conn_ref.rare().publishing.unrouted);
-        let waited = unrouted.front().map(|(since, _)| now.saturating_duration_since(*since));
+        let waited = unrouted.since().map(|since| now.saturating_duration_since(since));
         let is_overdue = waited.is_some_and(|waited| waited > self.node.confirmation.timeout());
         for next in std::mem::take(published) {
             let message = &next.message;
-            let waits = needs_routes(&next)
-                || next.is_allowed() && unrouted.iter().any(|(_, earlier)| earlier.message.topic == message.topic);
+            let waits = needs_routes(&next) || next.is_allowed() && unrouted.topics.contains_key(&message.topic);
             if !waits {
                 published.push(next);
-            } else if next.op.is_some() || !is_overdue || unrouted.len() < UNROUTED_MAX {
+            } else if next.op.is_some() || !is_overdue || unrouted.messages.len() < UNROUTED_MAX {
                 // QoS 1 and 2 are limited by what the client may have unacknowledged. QoS 0 has no such limit.
                 self.node.unrouted.enter(message.cost());
-                unrouted.push_back((now, next));
+                unrouted.push(now, next);
             } else {
                 self.count_dropped(counters::UNAVAILABLE, 1);
             }
@@ -115,7 +162,7 @@ impl Shard {
     /// Routes waiting messages, each as soon as a confirmation covers it. Refuses them if there is none in time.
     async fn route_when_fresh(self: Rc<Self>, conn: Rc<RefCell<Conn>>) {
         loop {
-            let first = conn.borrow().publishing().and_then(|it| it.unrouted.front()).map(|(since, _)| *since);
+            let first = conn.borrow().publishing().and_then(|it| it.unrouted.since());
             let Some(first) = first else { return };
             let fresh = self.until_fresh(&conn, first).await;
             let at = self.moment();
@@ -123,20 +170,9 @@ impl Shard {
             let (waited, is_last) = {
                 let mut conn = conn.borrow_mut();
                 let unrouted = &mut conn.rare().publishing.unrouted;
-                let covered = |(since, _): &(Instant, Published)| {
-                    !fresh || pass.closed().is_none() && self.node.confirmation.covers(at.now, *since)
-                };
-                let count = unrouted.iter().take_while(|waiting| covered(waiting)).count();
-                let timed = |(since, next): (Instant, Published)| match next.op {
-                    None => Published { waited: at.now.saturating_duration_since(since), ..next },
-                    Some(_) => next,
-                };
-                let waited: Vec<_> = unrouted.drain(..count).map(timed).collect();
+                let covered = |since| !fresh || pass.closed().is_none() && self.node.confirmation.covers(at.now, since);
+                let waited = unrouted.take_while(at.now, covered);
                 waited.iter().for_each(|next| self.node.unrouted.leave(next.message.cost()));
-                if unrouted.is_empty() {
-                    // An empty queue keeps no memory.
-                    *unrouted = VecDeque::new();
-                }
                 (waited, unrouted.is_empty())
             };
             self.route_waited(
