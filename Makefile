@@ -53,8 +53,9 @@ lints: toolchain
 	cargo doc --workspace --no-deps --quiet
 
 # Each of these tests uses two processors. After a panic in a simulation, its test fails, but the test program can't end
-# (src/run.rs): `timeout` then fails too. The second command checks that the simulation finds mutants.
+# (src/run.rs): `timeout` then fails too. The last command checks that the simulation finds mutants.
 clusters: toolchain
+	cd tests/sim && cargo test --locked --no-run --quiet
 	cd tests/sim && timeout 20m cargo test --locked --no-fail-fast -- --test-threads 1
 	set -o pipefail; cd tests/sim && cargo run --quiet -- --seeds 5000 --mutants | grep '^mutant'
 
