@@ -38,7 +38,13 @@ pub(super) fn start<'n>(net: &'n Net, directory: &Path, plan: &SoakPlan) -> io::
         cluster.launch(node)
     };
     let (mut model, mut order) = (None, (0..nodes).collect::<Vec<_>>());
-    if line.get("start").starts_with("single") {
+    // In release 0.3.0, empty nodes that start first erase the users of the single one.
+    let start = if line.is("start", "single-last") && plan.older_release().is_some() {
+        "single-first"
+    } else {
+        line.get("start")
+    };
+    if start.starts_with("single") {
         cluster.resize(1);
         launch(&mut cluster, 0)?;
         wait_until("the single node is ready", TIMEOUT, || Ok(cluster.unready(0).is_none()))?;
@@ -49,12 +55,12 @@ pub(super) fn start<'n>(net: &'n Net, directory: &Path, plan: &SoakPlan) -> io::
         cluster.ask_to_leave(0)?;
         wait_until("the single node stops", TIMEOUT, || Ok(cluster.left(0)?.is_some()))?;
         cluster.resize(nodes);
-        order.rotate_left(usize::from(line.is("start", "single-last")));
+        order.rotate_left(usize::from(start == "single-last"));
     } else {
         order.rotate_left(Random::new(line.seed).below(nodes as u64) as usize);
     }
     for (turn, node) in order.into_iter().enumerate() {
-        thread::sleep(Duration::from_secs(match line.get("start") {
+        thread::sleep(Duration::from_secs(match start {
             "staggered" if turn > 0 => 3,
             "single-last" if node == 0 => 10,
             _ => 0,

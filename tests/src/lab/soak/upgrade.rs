@@ -14,6 +14,8 @@ const FIRST_STEP: usize = 1_000;
 pub(super) fn play(site: &mut Site<'_>, old: &Path, new: &Path) -> io::Result<()> {
     let mut number = FIRST_STEP;
     site.until_ready()?;
+    // Otherwise, a loss in the older release would look like one in the upgrade.
+    access::check(site)?;
     let nodes = site.draw_members(usize::MAX);
     let rollback = [(nodes[0], new), (nodes[0], old)];
     for (node, program) in rollback.into_iter().chain(nodes.iter().map(|node| (*node, new))) {
