@@ -38,6 +38,8 @@ pub struct RunningClock {
     /// Time that the wall clocks of most nodes had when this node started, in milliseconds since 1970; [`UNKNOWN`] if
     /// too few nodes answer.
     common_wall: AtomicI64,
+    /// Last time that the [`Calendar`] has returned, in milliseconds since 1970.
+    last_date: AtomicI64,
     /// File from which this clock continues after a restart.
     file: PathBuf,
 }
@@ -47,6 +49,9 @@ const UNKNOWN: i64 = i64::MIN;
 
 /// Date and time as people and other programs have it: the wall clock of this machine, or that of most nodes. Times
 /// that a node stores are not by this clock, because it jumps when somebody corrects the date.
+///
+/// After a correction of up to a second into the past, it waits until the time has caught up. The estimate of the other
+/// nodes' clocks varies with each round trip, and events are sorted by this time.
 pub struct Calendar(pub Arc<RunningClock>);
 
 impl Clock for Calendar {
@@ -57,7 +62,9 @@ impl Clock for Calendar {
     fn wall(&self) -> WallMs {
         let common = self.0.common_wall.load(Ordering::Relaxed);
         let millis = if common == UNKNOWN { self.0.own_wall() } else { common + self.0.running() };
-        WallMs(u64::try_from(millis).unwrap_or(0))
+        let next = |last: i64| (!(millis..=millis + STEP).contains(&last)).then_some(millis);
+        let held = self.0.last_date.fetch_update(Ordering::Relaxed, Ordering::Relaxed, next).err();
+        WallMs(u64::try_from(held.unwrap_or(millis)).unwrap_or(0))
     }
 }
 
@@ -87,7 +94,8 @@ impl RunningClock {
             None => (wall, wall),
         };
         let (start, epoch, is_set) = (own.now(), AtomicI64::new(epoch), AtomicBool::new(false));
-        Arc::new(Self { own, start, epoch, least_wall, is_set, common_wall: AtomicI64::new(UNKNOWN), file })
+        let (common_wall, last_date) = (AtomicI64::new(UNKNOWN), AtomicI64::new(UNKNOWN));
+        Arc::new(Self { own, start, epoch, least_wall, is_set, common_wall, last_date, file })
     }
 
     /// Returns the milliseconds since the start of this node.
@@ -240,6 +248,20 @@ mod tests {
         clock.write().unwrap();
         own.1.store(HOUR, Ordering::Relaxed);
         assert_eq!(off(&*open()), 120);
+    }
+
+    #[test]
+    fn the_date_goes_back_only_for_a_large_correction() {
+        let dir = tempfile::tempdir().unwrap();
+        let clock = RunningClock::open(Wrong::by(Instant::now(), 0), dir.path());
+        let calendar = Calendar(Arc::clone(&clock));
+        clock.set_common_wall(Some(TRUTH + 200));
+        let connected = calendar.wall();
+        // The next answers of the other nodes take another time to arrive.
+        clock.set_common_wall(Some(TRUTH));
+        assert!(calendar.wall() >= connected);
+        clock.set_common_wall(Some(TRUTH - HOUR - 59_000));
+        assert_eq!(off(&calendar), -60);
     }
 
     #[test]
