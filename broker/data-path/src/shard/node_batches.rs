@@ -2,7 +2,6 @@
 
 use super::Shard;
 use crate::delivery::batch::{BatchTarget, NodeBatch};
-use crate::delivery::confirmation::CLIENT_TIMEOUT;
 use crate::delivery::latest_connections::PublisherConnection;
 use crate::delivery::mailbox::ShardCommand;
 use crate::delivery::remote::NODE_BATCH_BYTES;
@@ -122,8 +121,8 @@ impl Shard {
         let now = Instant::now();
         self.outgoing.next_send.set(Some(now + BATCHES_EVERY));
         // If the process was suspended meanwhile, the publishers may have continued on another node by now.
-        let oldest = self.outgoing.oldest.take();
-        let is_late = oldest.is_some_and(|oldest| now.saturating_duration_since(oldest) > CLIENT_TIMEOUT);
+        let (oldest, timeout) = (self.outgoing.oldest.take(), self.node.confirmation.timeout());
+        let is_late = oldest.is_some_and(|oldest| now.saturating_duration_since(oldest) > timeout);
         let mut batches = self.outgoing.batches.borrow_mut();
         for (node, batch) in batches.iter_mut().filter(|(_, batch)| !batch.is_empty()) {
             if is_late {

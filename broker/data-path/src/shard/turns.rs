@@ -303,7 +303,8 @@ mod tests {
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_burst_that_takes_many_turns_arrives_whole_and_in_order() {
-        let cluster = Cluster::start(2).await;
+        // Nodes that are close together drop the messages for clean sessions if they stall for a second.
+        let cluster = Cluster::start_distant(2, 20).await;
         cluster.members.iter().for_each(|member| member.node.tenants.set_connected_in_cluster(2));
         let mut subscribers = [
             cluster.connect(1, clean(Version::V4, "live")).await,
