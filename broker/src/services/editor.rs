@@ -42,8 +42,8 @@ impl<'a> Editor<'a> {
         Self::new(store, membership, Author { requires_commit: true, ..Author::default() })
     }
 
-    /// Makes a change as [`Store::change`] does. `what` completes the phrase "the change to". The change of an author
-    /// who is confined to a tenant is committed only while that tenant is not disabled.
+    /// Makes a change as [`Store::change`] does. `what` completes the phrase "the change to". The author of a
+    /// disabled tenant is refused. Once accepted, a revocation is committed even if that tenant is disabled meanwhile.
     pub(crate) async fn edit<T>(
         &self,
         what: &str,
@@ -52,7 +52,7 @@ impl<'a> Editor<'a> {
         let confined_to = self.author.tenant.as_ref();
         let plan = move |draft: &mut Draft<'_>| {
             if let Some(tenant) = confined_to
-                && is_disabled(draft, tenant)
+                && draft.unless_revocation(|draft| is_disabled(draft, tenant))
             {
                 let why = format!("the tenant {:?} is disabled, so its tokens can only read", tenant.as_str());
                 return Err(AskError::Status(StatusCode::FORBIDDEN, why));

@@ -44,6 +44,8 @@ pub struct Draft<'a> {
     view: &'a View,
     txn: Txn,
     is_revocation: bool,
+    /// Conditions that a revocation ignores.
+    grant_conditions: Vec<(Key, Expect)>,
     /// First read that failed. It fails the change, whatever the caller has concluded from the read.
     failure: Option<KvError>,
 }
@@ -52,7 +54,7 @@ impl<'a> Draft<'a> {
     pub(crate) fn new(tables: Tables<'a>, view: &'a View, id: Version, at: WallMs, author: &Author) -> Self {
         let conditions = author.token.iter().map(|(key, version)| (key.clone(), Expect::Version(*version))).collect();
         let txn = Txn { id, at, conditions, writes: Vec::new(), limits: Vec::new() };
-        Self { tables, view, txn, is_revocation: false, failure: None }
+        Self { tables, view, txn, is_revocation: false, grant_conditions: Vec::new(), failure: None }
     }
 
     /// Returns the time of the change.
@@ -70,6 +72,15 @@ impl<'a> Draft<'a> {
         };
         self.txn.conditions.push((key.clone(), expect));
         row
+    }
+
+    /// Runs `reads`, and makes the change depend on their rows only if it is not a
+    /// [revocation](Self::mark_as_revocation).
+    pub fn unless_revocation<T>(&mut self, reads: impl FnOnce(&mut Self) -> T) -> T {
+        let before = self.txn.conditions.len();
+        let found = reads(self);
+        self.grant_conditions.extend(self.txn.conditions.drain(before..));
+        found
     }
 
     /// Reads a row without making the change depend on it.
@@ -127,7 +138,10 @@ impl<'a> Draft<'a> {
 
     /// Returns the transaction, and whether it is a revocation.
     pub(crate) fn finish(self, author: &Author) -> Result<(Txn, bool), KvError> {
-        let Self { mut txn, is_revocation, failure, .. } = self;
+        let Self { mut txn, is_revocation, grant_conditions, failure, .. } = self;
+        if !is_revocation {
+            txn.conditions.extend(grant_conditions);
+        }
         // A tenant can always be disabled or deleted.
         let is_limited = |table: &Table| !(is_revocation && matches!(table, Table::Settings | Table::Deletions));
         txn.limits = txn.growing_tables().filter(is_limited).flat_map(|table| author.limits(table)).collect();

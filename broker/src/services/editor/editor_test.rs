@@ -93,7 +93,7 @@ async fn a_pending_deletion_spares_a_later_tenant_with_the_same_name() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_token_of_a_disabled_tenant_changes_nothing_through_any_node() {
+async fn the_token_of_a_disabled_tenant_grants_nothing_through_any_node() {
     let (nodes, user) = (Partition::new().await, key(Table::Users, "extra"));
     nodes.commit(|draft| draft.put(key(Table::Settings, "Enabled"), r#""false""#.to_owned(), None)).await;
     let author = Author { tenant: Some(acme()), ..Author::default() };
@@ -103,6 +103,26 @@ async fn the_token_of_a_disabled_tenant_changes_nothing_through_any_node() {
     change(&Editor::new(&nodes.cut_off, None, author), add).await.unwrap();
     assert_eq!(nodes.heal().await, ["\"Enabled\" has changed in the tenant settings meanwhile"]);
     assert!(!nodes.has(&user));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_pending_revocation_by_a_tenant_is_committed_although_the_tenant_was_disabled() {
+    let (nodes, leaked) = (Partition::new().await, key(Table::Tokens, "leaked"));
+    nodes.commit(|draft| draft.put(leaked.clone(), "{}".to_owned(), None)).await;
+    assert!(nodes.heal().await.is_empty());
+    nodes.group.hold(1);
+    nodes.commit(|draft| draft.put(key(Table::Settings, "Enabled"), r#""false""#.to_owned(), None)).await;
+    let author = Author { tenant: Some(acme()), ..Author::default() };
+    let revoke = |draft: &mut Draft<'_>| {
+        draft.mark_as_revocation();
+        assert!(draft.remove(&leaked));
+    };
+    let refused = change(&Editor::new(&nodes.leader, None, author.clone()), revoke).await;
+    assert!(matches!(refused, Err(AskError::Status(StatusCode::FORBIDDEN, _))), "{refused:?}");
+    change(&Editor::new(&nodes.cut_off, None, author), revoke).await.unwrap();
+    assert!(nodes.has(&leaked));
+    assert_eq!(nodes.heal().await, [""; 0]);
+    assert!(!nodes.has(&leaked));
 }
 
 #[tokio::test(start_paused = true)]
