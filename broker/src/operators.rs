@@ -218,8 +218,8 @@ impl Nodes {
             SessionReceivers { topic } => messages::session_receivers(node, tenant, &topic),
             Retained(search) => messages::retained(node, tenant, &search),
             TopicLevels { under } => messages::topic_levels(node, tenant, &under),
-            Publish(message) => messages::publish(node, tenant, message).await?,
-            Retain(message) => messages::retain(node, tenant, message).await?,
+            Publish(message) => messages::publish(node, tenant, message, || editor.check_token()).await?,
+            Retain(message) => messages::retain(node, tenant, message, || editor.check_token()).await?,
             DeleteRetained { filter } => messages::delete_retained(node, tenant, &filter).await?,
 
             Streams => self.streams(tenant).await?,

@@ -112,12 +112,12 @@ fn expiry(headers: &HeaderMap) -> Result<u64, Problem> {
 async fn publish(Acting(caller, management, headers): Acting, body: Bytes) -> Result<Response, Problem> {
     let message = message(&headers, &body)?;
     let topic = message.topic.clone();
-    let matched = match management.ask_here(ask::Publish(message)).await {
+    let matched = match management.commit(&caller, ask::Publish(message)).await {
         // The other parameters were checked before, so the topic is wrong.
         Err(Problem::Wrong(error)) => {
             return Ok((StatusCode::FORBIDDEN, Json(json!({ "error": error }))).into_response());
         }
-        matched => matched?,
+        matched => matched?.answer,
     };
     info!(target: AUDIT, by = %caller, topic, "published a message");
     Ok(if matched { "OK" } else { "NO_MATCH" }.into_response())
@@ -126,7 +126,7 @@ async fn publish(Acting(caller, management, headers): Acting, body: Bytes) -> Re
 async fn retain(Acting(caller, management, headers): Acting, body: Bytes) -> Result<&'static str, Problem> {
     let message = message(&headers, &body)?;
     let topic = message.topic.clone();
-    management.ask_here(ask::Retain(message)).await?;
+    management.commit(&caller, ask::Retain(message)).await?;
     info!(target: AUDIT, by = %caller, topic, "stored a retained message");
     Ok(if body.is_empty() { "CLEARED" } else { "RETAINED" })
 }

@@ -113,7 +113,8 @@ pub trait Cluster: Send + Sync + 'static {
     /// Returns an error when the node doesn't answer, or refuses the request.
     async fn ask(&self, node: &NodeName, question: Question) -> Result<Value, AskError>;
 
-    /// Lets this node change users, tokens, bans, tenant settings, bridges or ACL rules on behalf of `caller`.
+    /// Lets this node publish a message, or change users, tokens, bans, tenant settings, bridges or ACL rules, on
+    /// behalf of `caller`. The node checks the caller's token again when the change takes effect.
     ///
     /// # Errors
     /// Returns an error when the node refuses the change.

@@ -6,11 +6,11 @@ use bytes::Bytes;
 use hermod_data_path::delivery::gate::Entrance;
 use hermod_data_path::delivery::node::Node;
 use hermod_data_path::testing::{Cluster, Device, clean, persistent, publish, until};
-use management::{AskError, Condition};
+use management::{AskError, Condition, model};
 use mqtt_codec::{Connect, Packet, Version, Will};
 use mqtt_session::Settings;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::time::timeout;
 
@@ -46,7 +46,7 @@ async fn by_request(node: &Arc<Node>, entrance: Entrance, payload: &'static str)
     let (topic, payload, qos) = (TopicName::new("t").unwrap(), payload.into(), QoS::AtLeastOnce);
     let message =
         Message { topic, payload, qos, retain: false, properties: Bytes::new(), expires_at: None, publisher: None };
-    messages::publish_message(node, entrance, &TenantId::default(), Arc::new(message)).await
+    messages::publish_message(node, entrance, &TenantId::default(), Arc::new(message), || Ok(())).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -182,7 +182,8 @@ async fn a_request_retains_nothing_for_a_tenant_that_was_disabled_while_the_node
     let (topic, payload, qos) = (TopicName::new("t").unwrap(), "x".into(), QoS::AtMostOnce);
     let message =
         Message { topic, payload, qos, retain: true, properties: Bytes::new(), expires_at: None, publisher: None };
-    let mut request = Box::pin(messages::publish_message(&member.node, Entrance::Http, &tenant, Arc::new(message)));
+    let mut request =
+        Box::pin(messages::publish_message(&member.node, Entrance::Http, &tenant, Arc::new(message), || Ok(())));
     tokio::select! {
         answer = &mut request => panic!("the settings may be outdated: {answer:?}"),
         () = until("the node asks again", || member.to_inboxes.reads.load(Ordering::Relaxed) > reads + 2) => {}
@@ -191,5 +192,29 @@ async fn a_request_retains_nothing_for_a_tenant_that_was_disabled_while_the_node
     member.node.tenants.configure(&[(tenant.clone(), Arc::new(settings))].into());
     member.to_inboxes.is_electing.store(false, Ordering::Relaxed);
     assert!(request.await.is_err());
+    assert_eq!(member.node.retain.topic_count(), 0);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_request_stores_nothing_if_its_token_was_removed_while_the_node_was_behind() {
+    let cluster = Cluster::start(2).await;
+    let (member, tenant, is_removed) = (&cluster.members[0], TenantId::default(), AtomicBool::new(false));
+    member.to_inboxes.is_electing.store(true, Ordering::Relaxed);
+    let reads = member.to_inboxes.reads.load(Ordering::Relaxed);
+    let removed = AskError::Refused("the token is removed".to_owned());
+    let check_token = || if is_removed.load(Ordering::Relaxed) { Err(removed.clone()) } else { Ok(()) };
+    let message =
+        model::Publish { topic: "t".into(), payload: Some("x".into()), retain: true, ..model::Publish::default() };
+    let heal = async {
+        until("the node asks again", || member.to_inboxes.reads.load(Ordering::Relaxed) > reads + 2).await;
+        is_removed.store(true, Ordering::Relaxed);
+        member.to_inboxes.is_electing.store(false, Ordering::Relaxed);
+    };
+    let (published, retained, ()) = tokio::join!(
+        Box::pin(messages::publish(&member.node, &tenant, message.clone(), check_token)),
+        Box::pin(messages::retain(&member.node, &tenant, message, check_token)),
+        heal,
+    );
+    assert_eq!((published, retained), (Err(removed.clone()), Err(removed)));
     assert_eq!(member.node.retain.topic_count(), 0);
 }

@@ -90,7 +90,7 @@ impl Nodes {
             })?;
         }
         for message in published {
-            publish_message(&self.node, Entrance::Import, tenant, message).await?;
+            publish_message(&self.node, Entrance::Import, tenant, message, || Ok(())).await?;
         }
         Ok(ImportResult { left_out, is_unfinished: false })
     }

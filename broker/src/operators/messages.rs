@@ -9,7 +9,7 @@ use bytestring::ByteString;
 use dist_worker::api::Matches;
 use futures_util::future::join_all;
 use hermod_data_path::delivery::NotStored;
-use hermod_data_path::delivery::gate::{Entrance, NotAdmitted};
+use hermod_data_path::delivery::gate::{Closed, Entrance, NotAdmitted};
 use hermod_data_path::delivery::live::SessionRef;
 use hermod_data_path::delivery::node::Node;
 use hermod_data_path::records::events::EventClient;
@@ -226,6 +226,18 @@ fn check_enabled(node: &Node, tenant: &TenantId) -> Result<(), AskError> {
     node.tenants.settings(tenant).enabled.then_some(()).ok_or_else(|| AskError::conflict(why()))
 }
 
+/// Checks the access of a request again after it has waited. A node that was cut off may have learned only now that the
+/// token is removed, or that the tenant is disabled or deleted.
+fn check_again(
+    node: &Node,
+    tenant: &TenantId,
+    check_token: impl FnOnce() -> Result<(), AskError>,
+) -> Result<(), AskError> {
+    node.refresh_access();
+    check_token()?;
+    check_enabled(node, tenant)
+}
+
 /// Refuses a request that stores messages while a condition of this node blocks that.
 pub(super) async fn check_conditions(node: &Node, entrance: Entrance) -> Result<(), AskError> {
     node.check_conditions(entrance).await.map_err(|closed| AskError::Failed(closed.to_string()))
@@ -250,11 +262,16 @@ async fn throttle(node: &Node, tenant: &TenantId, message: &Message) -> Result<(
 }
 
 /// Publishes a message of an operator. Returns whether any client subscribes to the topic.
-pub(crate) async fn publish(node: &Arc<Node>, tenant: &TenantId, publish: Publish) -> Result<bool, AskError> {
+pub(crate) async fn publish(
+    node: &Arc<Node>,
+    tenant: &TenantId,
+    publish: Publish,
+    check_token: impl FnOnce() -> Result<(), AskError>,
+) -> Result<bool, AskError> {
     let message = Arc::new(message(node, tenant, publish)?);
     check_enabled(node, tenant)?;
     throttle(node, tenant, &message).await?;
-    publish_message(node, Entrance::Http, tenant, message).await
+    publish_message(node, Entrance::Http, tenant, message, check_token).await
 }
 
 /// Publishes a message that no connected client has sent. Returns whether any client subscribes to the topic.
@@ -263,6 +280,7 @@ pub(crate) async fn publish_message(
     entrance: Entrance,
     tenant: &TenantId,
     message: Arc<Message>,
+    check_token: impl FnOnce() -> Result<(), AskError>,
 ) -> Result<bool, AskError> {
     let account = node.tenants.find(tenant);
     let permit = node.permit(entrance, &account, &message).await.map_err(|why| match why {
@@ -271,9 +289,7 @@ pub(crate) async fn publish_message(
         NotAdmitted::Shortage(shortage) => over_quota(node, &account, shortage, &message),
     })?;
     if entrance == Entrance::Http {
-        // A node that was cut off may have learned only now that the tenant is disabled or deleted.
-        node.refresh_access();
-        check_enabled(node, tenant)?;
+        check_again(node, tenant, check_token)?;
     }
     check_disk(node, &message)?;
     node.publish_and_store(permit, tenant, message).await.map_err(|error| match error {
@@ -285,11 +301,20 @@ pub(crate) async fn publish_message(
 
 /// Stores a message of an operator as the retained message of its topic, or deletes it if the payload is empty. Current
 /// subscribers don't receive it.
-pub(super) async fn retain(node: &Node, tenant: &TenantId, publish: Publish) -> Result<(), AskError> {
+pub(super) async fn retain(
+    node: &Node,
+    tenant: &TenantId,
+    publish: Publish,
+    check_token: impl FnOnce() -> Result<(), AskError>,
+) -> Result<(), AskError> {
     let message = message(node, tenant, Publish { retain: true, ..publish })?;
     check_enabled(node, tenant)?;
     throttle(node, tenant, &message).await?;
     check_conditions(node, Entrance::Http).await?;
+    node.confirm_routes().await.map_err(|_| AskError::Failed(Closed::Unconfirmed.to_string()))?;
+    // The recovery that ends this wait also makes the node reload its tokens.
+    check_conditions(node, Entrance::Http).await?;
+    check_again(node, tenant, check_token)?;
     let account = node.tenants.find(tenant);
     if let Some(shortage) = node.shortage(&account, None, &message) {
         return Err(over_quota(node, &account, shortage, &message));
@@ -318,7 +343,7 @@ mod tests {
         let (node, tenant) = (&cluster.members[0].node, TenantId::default());
         for topic in ["a/1", "a/2", "b", "c/1", "c/2"] {
             let message = Publish { topic: topic.to_owned(), payload: Some("x".to_owned()), ..Publish::default() };
-            retain(node, &tenant, message).await.unwrap();
+            retain(node, &tenant, message, || Ok(())).await.unwrap();
         }
         let levels = |max| {
             let found = count_levels(node, &tenant, "", max).unwrap();

@@ -64,7 +64,9 @@ async fn publish_all(cluster: &Cluster, publisher: &mut Device) {
     };
     drop(cluster.connect(0, Connect { will: Some(will), ..clean(Version::V5, "gone") }).await);
     assert!(
-        messages::publish(&cluster.members[0].node, &TenantId::default(), operators("t/1", "operator")).await.unwrap()
+        messages::publish(&cluster.members[0].node, &TenantId::default(), operators("t/1", "operator"), || Ok(()))
+            .await
+            .unwrap()
     );
 }
 
@@ -118,7 +120,9 @@ async fn clients_wills_and_operators_reach_the_same_receivers() {
     assert_eq!(own, BTreeSet::from(others_than_own.map(str::to_owned)), "a subscription with No Local");
     // A last message shows that nobody got more than expected.
     assert!(
-        messages::publish(&cluster.members[0].node, &TenantId::default(), operators("t/end", "end")).await.unwrap()
+        messages::publish(&cluster.members[0].node, &TenantId::default(), operators("t/end", "end"), || Ok(()))
+            .await
+            .unwrap()
     );
     for (got, expected, name, mut device) in got {
         assert_eq!(got, expected.iter().map(|text| (*text).to_owned()).collect(), "{name}");

@@ -85,6 +85,13 @@ impl<'a> Editor<'a> {
         !self.store.has_quorum() || matches!(*self.outcome.lock(), Outcome::Unconfirmed(_))
     }
 
+    /// Fails if this node knows that the author's token has been removed or replaced.
+    pub(crate) fn check_token(&self) -> Result<(), AskError> {
+        let Some((key, version)) = &self.author.token else { return Ok(()) };
+        let is_valid = self.store.view().cached_row(key).is_some_and(|row| row.version == *version);
+        if is_valid { Ok(()) } else { Err(self.explain(ChangeError::TokenRemoved)) }
+    }
+
     /// Divides `items` into batches for one change each. `size` returns the bytes of an item's key and value.
     pub(crate) fn batches<T>(mut items: &[T], size: impl Fn(&T) -> usize) -> impl Iterator<Item = &[T]> {
         std::iter::from_fn(move || {

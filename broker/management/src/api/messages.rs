@@ -59,7 +59,7 @@ struct Published {
 
 async fn publish(management: Arc<Management>, caller: Caller, message: Publish) -> Result<Published, Problem> {
     let (topic, retain) = (message.topic.clone(), message.retain);
-    let has_receivers = management.ask_here(ask::Publish(message)).await?;
+    let has_receivers = management.commit(&caller, ask::Publish(message)).await?.answer;
     info!(target: AUDIT, by = %caller, topic, retain, "published a message");
     Ok(Published { count: 1, has_receivers })
 }
