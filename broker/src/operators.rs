@@ -38,6 +38,7 @@ use crate::services::peers::{Answer, call};
 use crate::services::tokens::{OwnToken, Tokens};
 use crate::services::{self, Services, acl};
 use async_trait::async_trait;
+use axum::http::StatusCode;
 use base_cluster::MemberState;
 use base_kv::Host;
 use base_rpc::{Handler, Mesh, Reply, Service};
@@ -62,7 +63,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use telemetry::{Caller, LogHandle};
+use telemetry::{Caller, Denied, LogHandle, Tokens as _};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
@@ -377,6 +378,15 @@ impl management::Cluster for Nodes {
         let answer = self.answer_with(&editor, question).await.map_err(|error| editor.doubt_absence(error));
         let warning = editor.finish().await;
         Ok(Changed::new(answer?, warning))
+    }
+
+    async fn confirm_token(&self, caller: &Caller) -> Result<(), AskError> {
+        let tokens = &self.services.tokens;
+        Editor::new(&self.metadata.store, None, tokens.author(caller)).confirm_token().await?;
+        match caller.tenant.clone().filter(|tenant| caller.is_confined && tokens.is_disabled(tenant)) {
+            Some(tenant) => Err(AskError::Status(StatusCode::FORBIDDEN, Denied::Disabled { tenant }.to_string())),
+            None => Ok(()),
+        }
     }
 
     async fn back_up(&self, options: BackupOptions) -> Result<mpsc::Receiver<io::Result<Bytes>>, AskError> {

@@ -250,6 +250,7 @@ async fn inbox(Reading(management, headers): Reading) -> Result<Response, Proble
 /// before its session is deleted, the session is kept.
 async fn expire_sessions(Acting(caller, management, headers): Acting) -> Result<(), Problem> {
     let seconds = expiry(&headers)?;
+    management.cluster.confirm_token(&caller).await?;
     let before = match seconds {
         // The clocks of other nodes may be ahead of this node's clock.
         0 => u64::MAX,
@@ -352,6 +353,7 @@ async fn change(
     qos: Option<u8>,
 ) -> Result<Response, Problem> {
     let filter = need(headers, "topic_filter")?.to_owned();
+    management.cluster.confirm_token(caller).await?;
     let Some(view) = find_of_user(management, headers).await? else {
         return Ok(StatusCode::NOT_FOUND.into_response());
     };

@@ -125,6 +125,16 @@ pub trait Cluster: Send + Sync + 'static {
         Ok(Changed::new(self.ask(&here, question).await?, None))
     }
 
+    /// Confirms with a quorum that `caller` may still make changes. Call it before a write to a store that does not go
+    /// through [`Self::change`]: a cut-off node accepts removed tokens, and the write may outlast the partition.
+    ///
+    /// # Errors
+    /// Returns an error when the token is removed or its tenant is disabled, or when there is no quorum.
+    async fn confirm_token(&self, caller: &Caller) -> Result<(), AskError> {
+        let _ = caller;
+        Ok(())
+    }
+
     /// Begins a backup of the cluster on this node. Returns the parts of the file as they are read. After an error, the
     /// backup is not complete.
     ///
@@ -180,6 +190,10 @@ impl Cluster for OfTenant {
 
     async fn change(&self, caller: &Caller, question: Question) -> Result<Changed<Value>, AskError> {
         self.cluster.change(caller, self.confine(question)?).await
+    }
+
+    async fn confirm_token(&self, caller: &Caller) -> Result<(), AskError> {
+        self.cluster.confirm_token(caller).await
     }
 }
 

@@ -92,6 +92,16 @@ impl<'a> Editor<'a> {
         if is_valid { Ok(()) } else { Err(self.explain(ChangeError::TokenRemoved)) }
     }
 
+    /// Like [`Self::check_token`], but first learns of all committed removals. A node's own tokens need no quorum.
+    pub(crate) async fn confirm_token(&self) -> Result<(), AskError> {
+        if self.author.token.is_some() && !self.store.catch_up().await {
+            let why = "this node has no quorum, so it can't confirm that the API token is still valid; try again, or \
+                       use another node";
+            return Err(AskError::Failed(why.to_owned()));
+        }
+        self.check_token()
+    }
+
     /// Divides `items` into batches for one change each. `size` returns the bytes of an item's key and value.
     pub(crate) fn batches<T>(mut items: &[T], size: impl Fn(&T) -> usize) -> impl Iterator<Item = &[T]> {
         std::iter::from_fn(move || {

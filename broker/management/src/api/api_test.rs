@@ -1,7 +1,7 @@
 //! Tests how requests reach a node, and who may make them.
 
 use super::{Management, router};
-use crate::model::{ChangedBalancer, ClusterStatus, EvictedNode, GroupChoice, StoreStatus, StreamSettings};
+use crate::model::{Changed, ChangedBalancer, ClusterStatus, EvictedNode, GroupChoice, StoreStatus, StreamSettings};
 use crate::{AskError, Cluster, NodeName, Question};
 use async_trait::async_trait;
 use axum::body::{Body, to_bytes};
@@ -11,8 +11,11 @@ use parking_lot::Mutex;
 use serde_json::{Value, json};
 use std::net::SocketAddr;
 use std::sync::Arc;
-use telemetry::{Gate, Holder, Role, Tokens};
+use telemetry::{Caller, Gate, Holder, Role, Tokens};
 use tower::ServiceExt;
+
+/// Token that only a cut-off node still accepts.
+const REMOVED: &str = "removed";
 
 /// Node that answers with what it was asked.
 struct Echo;
@@ -57,12 +60,25 @@ impl Cluster for Echo {
             question => return Err(AskError::Refused(format!("{question:?} is not expected"))),
         })
     }
+
+    async fn change(&self, caller: &Caller, question: Question) -> Result<Changed<Value>, AskError> {
+        self.confirm_token(caller).await?;
+        let here = self.nodes().remove(0);
+        Ok(Changed::new(self.ask(&here, question).await?, None))
+    }
+
+    async fn confirm_token(&self, caller: &Caller) -> Result<(), AskError> {
+        if caller.name == REMOVED { Err(AskError::Status(StatusCode::UNAUTHORIZED, REMOVED.into())) } else { Ok(()) }
+    }
 }
 
 struct Viewers;
 
 impl Tokens for Viewers {
     fn find(&self, token: &[u8]) -> Option<Holder> {
+        if token == REMOVED.as_bytes() {
+            return Some(Holder::of_cluster(REMOVED, Role::Administer));
+        }
         (token == b"screen").then(|| Holder::of_cluster("screen", Role::View))
     }
 }
@@ -220,4 +236,30 @@ async fn a_failed_change_of_a_stream_is_audited_if_it_may_have_had_an_effect() {
             assert_eq!((status.as_u16(), has_entry), (expected, is_audited), "{request}: {answer}");
         }
     }
+}
+
+#[tokio::test]
+async fn a_removed_token_writes_to_no_store_through_a_cut_off_node() {
+    let (bearer, json) = (("authorization", "Bearer removed"), ("content-type", "application/json"));
+    let of_message = [bearer, ("topic", "t"), ("qos", "1")];
+    let of_subscription = [bearer, ("client_id", "c"), ("topic_filter", "t"), ("sub_qos", "1")];
+    let of_expiry = [bearer, ("expiry_seconds", "0")];
+    for (request, headers, body) in [
+        ("POST /api/v1/publish?tenant=acme", &[bearer, json][..], r#"{"topic": "t", "payload": "x"}"#),
+        ("DELETE /api/v1/retained?filter=t&tenant=acme", &[bearer], ""),
+        ("POST /api/v1/clients/end-sessions", &[bearer, json], r#"{"clientIds": ["c"]}"#),
+        ("DELETE /api/v1/streams/s", &[bearer], ""),
+        ("PUT /api/v1/restore/1", &[bearer], ""),
+        ("POST /api/v1/restore/1/end", &[bearer], ""),
+        ("POST /recovery/acknowledge", &[bearer], ""),
+        ("POST /pub", &of_message, "x"),
+        ("POST /retain", &of_message, "x"),
+        ("PUT /sub", &of_subscription, ""),
+        ("DELETE /session", &of_expiry, ""),
+    ] {
+        let (status, answer) = send_body(request, headers, false, Body::from(body)).await;
+        assert_eq!((status.as_u16(), answer), (401, json!({ "error": REMOVED })), "{request}");
+    }
+    let (status, _) = send("POST /api/v1/clients/a%2Fb%20c/disconnect", &[bearer], false).await;
+    assert_eq!(status, 200, "this needs no quorum");
 }

@@ -35,6 +35,7 @@ pub(super) fn routes() -> [Route; 6] {
         Route::new(POST, "/restore", Administer, "Begins to restore a backup, or continues after an interruption")
             .take(async |management, caller, wanted: ToRestore| {
                 let (backup, only) = (wanted.backup.clone(), wanted.only.join(" "));
+                management.cluster.confirm_token(&caller).await?;
                 let begun: Restore = management.ask_here(ask::BeginRestore(wanted)).await?;
                 audit!(management.gate, &caller, { backup, only, }, "began to restore a backup");
                 Ok(begun)
@@ -42,6 +43,7 @@ pub(super) fn routes() -> [Route; 6] {
         Route::new(PUT, "/restore/{run}", Administer, part).handler(restore).answers::<RestoredPart>(),
         Route::new(POST, "/restore/{run}/end", Administer, "Ends a restore, so that the sessions get new messages")
             .act(async |management, caller, OneRestore { run }| {
+                management.cluster.confirm_token(&caller).await?;
                 let end: RestoreEnd = management.ask_here(ask::EndRestore { run }).await?;
                 if !end.is_unfinished {
                     audit!(management.gate, &caller, {}, "restored a backup");
@@ -75,11 +77,12 @@ async fn back_up(
 }
 
 async fn restore(
-    _: Administrator,
+    Administrator(caller): Administrator,
     State(management): State<Arc<Management>>,
     Parameters(OneRestore { run }): Parameters<OneRestore>,
     records: Bytes,
 ) -> Result<Json<RestoredPart>, Problem> {
+    management.cluster.confirm_token(&caller).await?;
     let added = management.cluster.restore(&run, records).await?;
     Ok(Json(RestoredPart { count: 1, added }))
 }

@@ -116,6 +116,9 @@ impl Management {
             )));
         }
         let cluster = &*self.cluster;
+        if change == Change::EndSession {
+            cluster.confirm_token(caller).await?;
+        }
         let mut changed = BTreeSet::new();
         let question = ask::Disconnect { client_ids: client_ids.clone() };
         let Answers { all, mut missing } = ask_all(cluster, &question).await;

@@ -2,9 +2,9 @@
 //! 3.1 document.
 
 use super::{BODY_MAX, Content, Management, Parameters, Problem};
-use crate::Ask;
 use crate::access::{enter, open};
 use crate::model::Changed;
+use crate::{Ask, Question};
 use axum::extract::{DefaultBodyLimit, FromRequest, FromRequestParts, Request, State};
 use axum::handler::Handler;
 use axum::http::request::Parts;
@@ -165,7 +165,11 @@ impl Route {
         audit: fn(&Q::Answer) -> T,
     ) -> Self {
         self.act(async move |management, caller, input| {
-            let answer = management.ask_here(question(input)).await?;
+            let question = question(input);
+            if Into::<Question>::into(question.clone()).needs_confirmed_token() {
+                management.cluster.confirm_token(&caller).await?;
+            }
+            let answer = management.ask_here(question).await?;
             if let Some(text) = audit(&answer).into() {
                 audit!(management.gate, &caller, {}, "{text}");
             }

@@ -141,3 +141,21 @@ async fn only_a_node_with_a_quorum_says_that_there_is_nothing_to_remove() {
     }
     assert_eq!(editor.doubt_absence(absent.clone()), absent);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_token_is_confirmed_only_by_a_quorum_and_not_after_its_replacement() {
+    let (nodes, token) = (Partition::new().await, key(Table::Tokens, "leaked"));
+    nodes.commit(|draft| draft.put(token.clone(), "{}".to_owned(), None)).await;
+    assert!(nodes.heal().await.is_empty());
+    let version = nodes.cut_off.view().cached_row(&token).unwrap().version;
+    let editor =
+        Editor::new(&nodes.cut_off, None, Author { token: Some((token.clone(), version)), ..Author::default() });
+    assert_eq!(editor.confirm_token().await, Ok(()));
+
+    nodes.group.hold(1);
+    nodes.commit(|draft| draft.replace(token.clone(), "{}".to_owned(), None)).await;
+    assert!(matches!(editor.confirm_token().await, Err(AskError::Failed(_))));
+    assert_eq!(Editor::committing(&nodes.cut_off, None).confirm_token().await, Ok(()));
+    nodes.group.release(1);
+    assert!(matches!(editor.confirm_token().await, Err(AskError::Status(StatusCode::UNAUTHORIZED, _))));
+}
