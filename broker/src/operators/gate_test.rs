@@ -158,12 +158,21 @@ async fn a_connect_and_a_request_outlast_a_brief_condition() {
     assert_eq!(subscriber.next_message().await.unwrap().payload, "x");
 }
 
+/// Leaves the first node without a valid confirmation. Returns how many it had requested before.
+fn begin_election(cluster: &Cluster) -> u64 {
+    let range = &cluster.members[0].to_inboxes;
+    let reads = range.reads.load(Ordering::Relaxed);
+    range.is_electing.store(true, Ordering::Relaxed);
+    // A node that has just started requests confirmations although no message needs them.
+    cluster.skip(Duration::from_secs(1));
+    reads
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_request_waits_until_the_routes_are_confirmed() {
     let cluster = Cluster::start(2).await;
     let member = &cluster.members[0];
-    member.to_inboxes.is_electing.store(true, Ordering::Relaxed);
-    let reads = member.to_inboxes.reads.load(Ordering::Relaxed);
+    let reads = begin_election(&cluster);
     let mut request = Box::pin(by_request(&member.node, Entrance::Http, "x"));
     tokio::select! {
         answer = &mut request => panic!("the routes may be outdated: {answer:?}"),
@@ -177,8 +186,7 @@ async fn a_request_waits_until_the_routes_are_confirmed() {
 async fn a_request_retains_nothing_for_a_tenant_that_was_disabled_while_the_node_was_behind() {
     let cluster = Cluster::start(2).await;
     let (member, tenant) = (&cluster.members[0], TenantId::default());
-    member.to_inboxes.is_electing.store(true, Ordering::Relaxed);
-    let reads = member.to_inboxes.reads.load(Ordering::Relaxed);
+    let reads = begin_election(&cluster);
     let (topic, payload, qos) = (TopicName::new("t").unwrap(), "x".into(), QoS::AtMostOnce);
     let message =
         Message { topic, payload, qos, retain: true, properties: Bytes::new(), expires_at: None, publisher: None };
