@@ -1,4 +1,6 @@
 //! Tests of streams on a single node, over a Raft group that is simulated in memory.
+//!
+//! Time is paused, because a range counts as silent if its reader thread takes more than 2 s.
 
 use super::{Catalog, StreamError, StreamQuery, Streams};
 use crate::store::store_test::Node;
@@ -103,7 +105,7 @@ async fn node() -> Node {
     node
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_reader_begins_with_the_first_message_now_or_at_a_time() {
     let node = node().await;
     for payload in 0..10 {
@@ -116,7 +118,7 @@ async fn a_reader_begins_with_the_first_message_now_or_at_a_time() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_reader_gets_the_messages_that_have_the_offsets_of_those_lost_in_a_recovery() {
     let (node, range) = Node::restricted(NEWEST_LOG_FORMAT);
     let streams = node.store.streams();
@@ -140,7 +142,7 @@ async fn a_reader_gets_the_messages_that_have_the_offsets_of_those_lost_in_a_rec
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_late_position_from_before_a_recovery_passes_no_new_message() {
     // During an upgrade, all replicas must apply a position as release 0.3.0 does.
     for (format, offset, waiting) in [(5, 2, 2), (5, 9, 2), (4, 2, 1)] {
@@ -159,7 +161,7 @@ async fn a_late_position_from_before_a_recovery_passes_no_new_message() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_partition_changes_its_holder_only_when_it_is_released_and_a_stale_position_moves_nothing() {
     let node = node().await;
     let streams = node.store.streams();
@@ -182,7 +184,7 @@ async fn a_partition_changes_its_holder_only_when_it_is_released_and_a_stale_pos
     assert_eq!(take(streams, 2, 1).await.0, [b"a"], "an acknowledgement from before the seek counts for nothing");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_partitions_of_workers_on_a_dead_node_go_to_the_others_after_a_restart_too() {
     let node = node().await;
     write(&node.store, 0, b"a").await;
@@ -195,7 +197,7 @@ async fn the_partitions_of_workers_on_a_dead_node_go_to_the_others_after_a_resta
     assert_eq!(take(node.store.streams(), 2, 0).await.0, [b"a"]);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn retention_removes_the_oldest_messages_and_counts_those_that_a_group_has_not_read() {
     let node = node().await;
     join(node.store.streams(), 1).await;
@@ -216,7 +218,7 @@ async fn retention_removes_the_oldest_messages_and_counts_those_that_a_group_has
     assert_eq!((view(&node).await.messages, node.store.stats().removed_unread), (10, 70));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_deleted_stream_gets_no_message_and_a_late_definition_does_not_bring_it_back() {
     let node = node().await;
     write(&node.store, 0, b"a").await;
@@ -227,7 +229,7 @@ async fn a_deleted_stream_gets_no_message_and_a_late_definition_does_not_bring_i
     assert_eq!(node.store.stats().stream_bytes, 0);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_forward_seek_counts_the_messages_that_it_skips_as_announced() {
     let node = node().await;
     let streams = node.store.streams();
@@ -244,7 +246,7 @@ async fn a_forward_seek_counts_the_messages_that_it_skips_as_announced() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_message_at_which_two_workers_fail_blocks_its_group_until_it_alone_is_skipped() {
     let node = node().await;
     for (partition, payload) in [(1, "bad"), (1, "next"), (2, "other")] {
@@ -274,7 +276,7 @@ async fn a_message_at_which_two_workers_fail_blocks_its_group_until_it_alone_is_
     assert_eq!((groups[&group()].lost, groups[&group()].waiting, details.blockers.len()), (1, 2, 0));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_removed_message_neither_blocks_its_group_nor_hides_one_that_does() {
     let node = node().await;
     let streams = node.store.streams();
@@ -295,7 +297,7 @@ async fn a_removed_message_neither_blocks_its_group_nor_hides_one_that_does() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_message_that_a_worker_skips_counts_once_when_the_position_passes_it() {
     let node = node().await;
     let streams = node.store.streams();
@@ -311,7 +313,7 @@ async fn a_message_that_a_worker_skips_counts_once_when_the_position_passes_it()
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn during_an_upgrade_a_group_changes_only_as_release_0_3_0_would_change_it() {
     let (node, _) = Node::restricted(4);
     let streams = node.store.streams();
@@ -326,7 +328,7 @@ async fn during_an_upgrade_a_group_changes_only_as_release_0_3_0_would_change_it
     assert_eq!(groups[&group()].waiting, 0);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_losses_of_a_seek_during_an_upgrade_are_shown_at_once_and_stored_after_it() {
     let (node, range) = Node::restricted(4);
     let streams = node.store.streams();
@@ -346,7 +348,7 @@ async fn the_losses_of_a_seek_during_an_upgrade_are_shown_at_once_and_stored_aft
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn retention_keeps_what_fits_of_messages_with_one_time() {
     for (count, size, kept) in [(200, 960, 60..64), (3, 31_500, 2..3), (2, 70_000, 1..2)] {
         let node = node().await;
@@ -359,7 +361,7 @@ async fn retention_keeps_what_fits_of_messages_with_one_time() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn streams_leave_a_tenth_of_the_quota_and_yield_at_most_half_of_it_to_queues() {
     let empty = view(&node().await).await;
     for (queued_bytes, sizes, expected) in [
@@ -379,7 +381,7 @@ async fn streams_leave_a_tenth_of_the_quota_and_yield_at_most_half_of_it_to_queu
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_emptied_range_gets_the_groups_back_and_they_skip_nothing_there() {
     let (other, emptied) = (node().await, Node::new());
     join(other.store.streams(), 1).await;
@@ -392,7 +394,7 @@ async fn an_emptied_range_gets_the_groups_back_and_they_skip_nothing_there() {
     assert_eq!(take(streams, 2, 1).await.0, [b"new"]);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_last_message_stays_only_if_it_fits_the_quota() {
     let node = node().await;
     write(&node.store, 1, &vec![0; 70_000]).await;
@@ -404,7 +406,7 @@ async fn the_last_message_stays_only_if_it_fits_the_quota() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_removed_message_is_lost_only_if_the_holder_of_its_partition_never_acknowledges_it() {
     let node = node().await;
     let streams = node.store.streams();
@@ -440,7 +442,7 @@ async fn a_removed_message_is_lost_only_if_the_holder_of_its_partition_never_ack
     assert_eq!(figures().await, (0, 5));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_long_backlog_of_other_topics_is_examined_step_by_step_and_is_no_loss() {
     let node = node().await;
     let (streams, other) = (node.store.streams(), Group { filter: TopicFilter::new("other").unwrap(), ..group() });
@@ -460,7 +462,7 @@ async fn a_long_backlog_of_other_topics_is_examined_step_by_step_and_is_no_loss(
     assert_eq!((messages, groups[&other].lost), (0, 0));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn during_an_upgrade_retention_moves_a_held_position_and_its_worker_reports_no_gap() {
     let (node, _) = Node::restricted(4);
     let streams = node.store.streams();
@@ -502,7 +504,7 @@ async fn uncounted(node: &Node, stream: &Stream) -> usize {
     catalog.streams[&(stream.tenant.clone(), stream.name.clone())].details.uncounted.len()
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_backlogs_of_other_streams_and_tenants_take_at_most_their_turns_of_the_examination() {
     for (tenant, streams, size, queries) in [("quiet", 1, 1000, 1), ("busy", 30, 1000, 1), ("busy", 2, 30_000, 2)] {
         let node = Node::new();
@@ -519,7 +521,7 @@ async fn the_backlogs_of_other_streams_and_tenants_take_at_most_their_turns_of_t
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_stream_may_use_all_memory_for_tallies_until_another_one_needs_its_share() {
     let node = Node::new();
     let (busy, quiet) = (with_partial_groups(&node, "a", 1, 64).await, with_partial_groups(&node, "b", 2, 1).await);
@@ -531,7 +533,7 @@ async fn a_stream_may_use_all_memory_for_tallies_until_another_one_needs_its_sha
     assert_eq!([uncounted(&node, &quiet).await, uncounted(&node, &busy).await], [0, 1]);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn removed_messages_of_other_topics_that_a_worker_holds_are_no_loss_in_a_backup_or_on_a_new_replica() {
     for stays in [true, false] {
         let node = Node::new();
@@ -567,7 +569,7 @@ async fn removed_messages_of_other_topics_that_a_worker_holds_are_no_loss_in_a_b
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_replaced_stream_stays_as_a_copy_and_during_an_upgrade_its_messages_count_as_lost() {
     for (format, kept, lost) in [(5, vec![0, 1], 0), (4, vec![0], 1)] {
         let (node, _) = Node::restricted(format);
@@ -582,7 +584,7 @@ async fn a_replaced_stream_stays_as_a_copy_and_during_an_upgrade_its_messages_co
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_copy_survives_a_restart_and_gets_its_name_back_with_a_later_definition() {
     let node = node().await;
     write(&node.store, 3, b"a").await;
