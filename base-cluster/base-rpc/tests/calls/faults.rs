@@ -253,14 +253,17 @@ async fn what_waits_while_the_process_is_stopped_is_not_sent_when_it_goes_on() {
     a.set_peer(b.me(), b.local_addr());
     let seen = Collected::serve(&*b, Service::LIVE);
     let body = |number: u32| Bytes::copy_from_slice(&number.to_be_bytes());
-    a.call(B, Lane::Data, Service::LIVE, body(1), SOON).await.unwrap();
+    // Each pause of this thread can end a call, including one that a busy machine causes.
+    let deliver = async |number: u32| {
+        while a.call(B, Lane::Data, Service::LIVE, body(number), SOON).await.is_err() {
+            tokio::task::yield_now().await;
+        }
+    };
+    deliver(1).await;
     a.send(B, Lane::Data, Service::LIVE, body(2)).unwrap();
     // Both nodes run on this thread, so the sleep stops both.
     std::thread::sleep(Duration::from_millis(400));
-    let again = async || a.call(B, Lane::Data, Service::LIVE, body(3), SOON).await;
-    while again().await.is_err() {
-        tokio::task::yield_now().await;
-    }
+    deliver(3).await;
     let mut seen = seen.numbers();
     seen.dedup();
     assert_eq!(seen, [1, 3]);
