@@ -396,7 +396,8 @@ mod tests {
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_burst_with_qos_0_survives_a_short_wait_for_a_confirmation() {
-        let cluster = Cluster::start(2).await;
+        // Between distant nodes, the wait still counts as short if the shard stalls while it reads the burst.
+        let cluster = Cluster::start_distant(2, 20).await;
         let (mut subscriber, mut publisher) = unconfirmed_clients(&cluster).await;
         let mut messages = vec![publish("t", "x", QoS::AtLeastOnce, 1)];
         messages.resize(super::UNROUTED_MAX + 1, publish("t", "x", QoS::AtMostOnce, 0));
