@@ -901,3 +901,27 @@ fn the_restored_queue_of_a_bridge_stays_when_another_tenants_bridge_with_its_nam
     run(&node, &["client", "$bridge/cloud", "--tenant", "acme", "--end-session", "--yes"])?;
     until_listed(&["beta"])
 }
+
+#[test]
+fn a_backup_that_omits_the_cluster_acl_says_so() -> io::Result<()> {
+    let node = Node::start_default()?;
+    let warns = |file: &str, options: &[&str]| {
+        let text = run(&node, &[&["backup", "create", file][..], options].concat());
+        text.map(|text| text.contains("omits the cluster ACL"))
+    };
+    assert!(!warns("before", &["--tenant", "acme"])?);
+    fs::write(node.scratch().join("rules.yml"), "rules:\n- {allow: all, topics: 'site/#'}\n")?;
+    run(&node, &["acl", "set", "rules.yml", "--require-commit"])?;
+    assert!(warns("acme", &["--tenant", "acme"])?);
+    assert!(!warns("default", &["--tenant", "default"])? && !warns("whole", &[])?);
+
+    // Release 0.3.0 asks for no format.
+    let is_logged = || node.log().contains("a backup omits the cluster ACL");
+    assert!(!is_logged());
+    let headers = format!("Host: localhost\r\nConnection: close\r\nAuthorization: {}", node.bearer());
+    let mut stream = TcpStream::connect(node.http())?;
+    stream.set_read_timeout(Some(LIMIT))?;
+    stream.write_all(format!("GET /api/v1/backup HTTP/1.1\r\n{headers}\r\n\r\n").as_bytes())?;
+    stream.read_to_end(&mut Vec::new())?;
+    wait_until("the node logs a warning", LIMIT, || Ok(is_logged()))
+}

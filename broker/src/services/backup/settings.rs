@@ -9,11 +9,13 @@ use backup_file::{Head, Record, SettingKind};
 use base_types::TenantId;
 use management::AskError;
 use management::model::Restored;
+use management::words::list;
 use metadata_store::{Key, Row, Scope, Table, Tables, View};
 use mqtt_auth::Account;
 use mqtt_bridge::Definition;
 use serde_json::Value;
 use std::io;
+use tracing::warn;
 
 /// Tables that format 1 has. Restrictions come first, so that an interrupted restore admits no banned user.
 const BASIC: [(SettingKind, Table); 4] = [
@@ -68,8 +70,26 @@ impl<'a> Settings<'a> {
         Ok(Self { view, source, extended, bridges })
     }
 
-    /// Leaves out the settings that releases up to 0.3.0 can't read.
+    /// Leaves out the settings that releases up to 0.3.0 can't read, and logs which, because the receiver can't tell.
     pub(super) fn into_format_1(self) -> Self {
+        let has = |wanted: SettingKind| {
+            let mut records = self.extended.iter().chain(&self.bridges);
+            records.any(|record| matches!(record, Record::Setting { kind, .. } if *kind == wanted))
+        };
+        let kinds = [
+            (SettingKind::Acl, "the cluster ACL"),
+            (SettingKind::Bridge, "bridges"),
+            (SettingKind::Balancer, "balancer options"),
+            (SettingKind::Deletion, "the names of deleted tenants"),
+        ];
+        let omitted: Vec<_> = kinds.iter().filter(|(kind, _)| has(*kind)).map(|(_, name)| (*name).to_owned()).collect();
+        if !omitted.is_empty() {
+            warn!(
+                "a backup omits {}, because it was requested in format 1; use `hermod` 0.4.0 or later, or add \
+                 `format=2` to the request",
+                list(&omitted)
+            );
+        }
         Self { extended: Vec::new(), bridges: Vec::new(), ..self }
     }
 

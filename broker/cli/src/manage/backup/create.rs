@@ -104,7 +104,7 @@ pub(super) fn create(
     let failed = || CliError::io(format!("cannot write the backup to {}", path.display()));
     let earlier = since.map(|since| read_earlier(since, path)).transpose()?;
     let mut target = Target::open(path).map_err(failed())?;
-    let (head, totals) = receive(node, &mut target, earlier, tenant, query)?;
+    let (head, totals, omits_acl) = receive(node, &mut target, earlier, tenant, query)?;
     let bytes = target.bytes;
     target.complete(path).map_err(failed())?;
     warn_of_gaps(&head);
@@ -118,6 +118,12 @@ pub(super) fn create(
     if let Some(tenant) = tenant.filter(|_| totals == Totals::default()) {
         let name = tenant.as_str();
         output::warn(format_args!("the tenant {name:?} has no data; compare its name with `hermod tenants`"));
+    }
+    if omits_acl {
+        output::warn(
+            "this backup omits the cluster ACL, which applies to all tenants; before you restore it into another \
+             cluster, compare the output of `hermod acl show` in both",
+        );
     }
     let name = if path == Path::new("-") { "standard output".to_owned() } else { full_name(path) };
     let Totals { sessions, messages, retained, .. } = totals;
@@ -172,17 +178,19 @@ impl Copy<'_> {
     }
 }
 
-/// Writes the backup that a node sends to `target`, and checks it. Returns its origin and the number of its records.
+/// Writes the backup that a node sends to `target`, and checks it. Returns its origin, the number of its records, and
+/// whether the cluster has an ACL that was not written.
 fn receive(
     node: &Node,
     target: &mut Target,
     earlier: Option<Earlier>,
     tenant: Option<&TenantId>,
     query: &str,
-) -> Result<(Head, Totals), CliError> {
+) -> Result<(Head, Totals, bool), CliError> {
     let unwritten = || CliError::io("cannot write the backup");
     let (mut parser, mut progress) = (Parser::default(), Progress::new("backed up", 0));
     let (mut head, mut totals, mut bytes) = (Head::default(), Totals::default(), 0);
+    let mut omits_acl = false;
     let broken = |error: FileError| CliError::Backup(format!("the node did not send a valid backup: {error}"));
     let mut copy = match (earlier, tenant) {
         (_, Some(tenant)) => Copy::OfTenant(tenant, Some(target), None),
@@ -197,6 +205,7 @@ fn receive(
         parser.feed(data);
         while let Some(block) = parser.read().map_err(broken)? {
             totals = copy.add(&block).map_err(unwritten())?.unwrap_or(totals);
+            omits_acl |= matches!(&block, Block::Totals(sent) if sent.acls > totals.acls);
             if let Block::Head(first) = block {
                 progress.expect(first.expected_bytes);
                 head = first;
@@ -222,7 +231,7 @@ fn receive(
         (None, sent) => sent?,
     }
     parser.finish().map_err(broken)?;
-    Ok((head, totals))
+    Ok((head, totals, omits_acl))
 }
 
 /// Returns the path of a file with the name of this machine: `vault:/var/backups/monday.backup`.
