@@ -66,12 +66,15 @@ fn get(to: Api<'_>, path: &str) -> io::Result<Value> {
     ask(to, "GET", path, &Value::Null)
 }
 
-/// Waits for a page to which all nodes have contributed. During an election, a page reports the sessions as missing.
+/// Waits for a page to which all nodes have contributed. A page reports a node as missing if it takes over a second,
+/// and the sessions during an election. If that leaves nothing to show, the status is 503.
 fn complete_page(to: Api<'_>, path: &str) -> io::Result<Value> {
     let mut page = Value::Null;
     wait_until("the page lacks nothing", LIMIT, || {
-        page = get(to, path)?;
-        Ok(page["missing"] == json!([]))
+        let status;
+        (status, page) = call(to, "GET", path, &Value::Null)?;
+        assert!(matches!(status, 200 | 503), "GET {path}: {status} {page}");
+        Ok(status == 200 && page["missing"] == json!([]))
     })?;
     Ok(page)
 }
@@ -119,11 +122,11 @@ fn any_node_lists_shows_and_disconnects_the_clients_of_all() -> io::Result<()> {
                 let page = complete_page(api, &format!("/clients?search=pump&order={order}"))?;
                 assert_eq!(texts(&page["clients"], "clientId"), sorted, "{order}, node {}", node + 1);
             }
-            let view = get(api, "/clients/pump-3?messages=300")?;
+            let view = complete_page(api, "/clients/pump-3?messages=300")?;
             assert_eq!((&view["state"], &view["session"]["waitingMessages"]), (&json!("asleep"), &json!(30)));
             assert_eq!(texts(&view["subscriptions"], "filter"), ["orders/#"]);
             assert_eq!(view["waiting"].as_array().map(Vec::len), Some(30));
-            let receivers = get(api, "/subscriptions?topic=orders/7")?;
+            let receivers = complete_page(api, "/subscriptions?topic=orders/7")?;
             assert_eq!(texts(&receivers["receivers"], "clientId"), ["pump-3"]);
         }
         ask(api(cluster, 1), "POST", "/clients/pump-1/disconnect", &Value::Null)?;
@@ -132,7 +135,14 @@ fn any_node_lists_shows_and_disconnects_the_clients_of_all() -> io::Result<()> {
             let events = get(api(cluster, 2), "/events?clientId=pump-1&event=disconnected")?;
             Ok(!texts(&events["events"], "cause").is_empty())
         })?;
-        ask(api(cluster, 0), "POST", "/clients/end-sessions", &json!({ "clientIds": ["pump-3"] }))?;
+        // During an election, the request fails, and may have ended the session nevertheless.
+        let (named, mut is_repeated) = (json!({ "clientIds": ["pump-3"] }), false);
+        wait_until("a leader ends the session", LIMIT, || {
+            let (status, answer) = call(api(cluster, 0), "POST", "/clients/end-sessions", &named)?;
+            assert!(matches!((status, is_repeated), (200 | 503, _) | (404, true)), "{status} {answer}");
+            is_repeated = true;
+            Ok(status != 503)
+        })?;
         wait_until("the session is gone", LIMIT, || {
             Ok(call(api(cluster, 2), "GET", "/clients/pump-3", &Value::Null)?.0 == 404)
         })?;
@@ -340,7 +350,7 @@ fn each_change_by_an_operator_is_an_event() -> io::Result<()> {
     ] {
         ask(api, method, path, &body)?;
     }
-    let events = texts(&get(api, "/events?event=changed")?["events"], "text");
+    let events = texts(&complete_page(api, "/events?event=changed")?["events"], "text");
     for change in [
         "banned the client \"noisy\"",
         "removed the ban of the client \"noisy\"",
@@ -367,7 +377,7 @@ fn the_history_outlives_restarts_and_the_death_of_a_node() -> io::Result<()> {
             Ok(Tool::run("grep", &["-rqs", wanted, &folder.to_string_lossy()]).is_ok())
         })?;
     }
-    let before = get(api(&cluster, 2), "/events?clientId=pump-9")?["events"].clone();
+    let before = complete_page(api(&cluster, 2), "/events?clientId=pump-9")?["events"].clone();
     assert_eq!(texts(&before, "event"), ["disconnected", "connected"]);
     cluster.kill(2)?;
     cluster.kill(0)?;
@@ -593,6 +603,8 @@ fn calls_of_bifromq_work_unchanged() -> io::Result<()> {
     );
     assert_eq!(bifro("DELETE /retain", &[], "")?.0, 400);
     assert_eq!(bifro("GET /session/inbox", &of_c1, "")?.0, 200);
+    // `/kill` waits only 2 s until the session is released.
+    wait_until("the session is offline", LIMIT, || Ok(get(api_of(&node), "/clients/c1")?["state"] == "asleep"))?;
     assert_eq!(bifro("DELETE /session", &[("expiry_seconds", "0")], "")?.0, 200);
     assert_eq!(bifro("GET /session/inbox", &of_c1, "")?, (404, "NO_INBOX".to_owned()));
     let other = bifro("POST /pub", &[("tenant_id", "other"), ("topic", "a/b"), ("qos", "0")], "")?;
@@ -711,6 +723,10 @@ fn clients_are_spread_over_the_nodes_again() -> io::Result<()> {
                 swarm.reconnect(client, cluster.mqtt(1 + client / 2 % 2), &Connect::clean(level, &name))?;
             }
             ended = command.exited()?;
+            // The command warns that it has left out a node that took over a second to respond.
+            if ended.is_some() && command.log().contains("did not answer in time") {
+                (command, ended) = (cluster.command(1, &["rebalance"])?, None);
+            }
             Ok(ended.is_some())
         })?;
         assert!(ended.is_some_and(|status| status.success()), "{}", command.log());
