@@ -34,8 +34,28 @@ fn node() -> io::Result<Node> {
     run(&node, "stream create t dev/#").map(|_| node)
 }
 
+/// Returns the figures of the stream `t`. Asks again if the range takes over 2 s to respond.
 fn show(node: &Node) -> io::Result<Value> {
-    Ok(serde_json::from_str(&run(node, "stream show t --json")?)?)
+    let mut text = String::new();
+    wait_until("the range describes the stream", LIMIT, || {
+        let is_done;
+        (is_done, text) = node.run(&["stream", "show", "t", "--json"])?;
+        assert!(is_done || text.contains("no range of the sessions answers"), "{text}");
+        Ok(is_done)
+    })?;
+    Ok(serde_json::from_str(&text)?)
+}
+
+/// Returns the response of the first node to `GET path`. Asks again while the range has no leader.
+fn get(cluster: &Cluster<'_>, path: &str) -> io::Result<Value> {
+    let mut text = String::new();
+    wait_until(path, LIMIT, || {
+        let status;
+        (status, text) = cluster.ask(0, &format!("GET {path}"), "")?;
+        assert!(matches!(status, 200 | 503), "{path}: {status} {text}");
+        Ok(status == 200)
+    })?;
+    Ok(serde_json::from_str(&text)?)
 }
 
 fn clean(id: &str) -> Connect<'_> {
@@ -494,7 +514,7 @@ fn a_group_outlasts_the_kill_of_a_node_with_a_worker_and_a_recovery() -> io::Res
     let mut doomed = subscriber(cluster.mqtt(2), &clean("doomed"), GROUP)?;
     doomed.be_silent();
     wait_until("the second worker has partitions", LIMIT, || {
-        let shown = cluster.json(0, "/api/v1/streams/t")?;
+        let shown = get(&cluster, "/api/v1/streams/t")?;
         Ok(shown["groups"][0]["workers"].as_array().into_iter().flatten().all(|it| it["partitions"] == 8))
     })?;
     publish(cluster.mqtt(1), 0..5)?;
@@ -517,15 +537,15 @@ fn messages_since_a_recovery_can_be_read_in_pages_and_skipped() -> io::Result<()
     let (net, scratch) = (Net::loopback(3), TempDir::new()?);
     let mut cluster = Cluster::start(&net, ClusterSetup::of(3)?, scratch.path(), LIMIT)?;
     insist(&cluster, 0, "stream create t dev/#")?;
-    wait_until("the survivor has the stream", LIMIT, || Ok(cluster.json(0, "/api/v1/streams/t")?["name"] == "t"))?;
+    wait_until("the survivor has the stream", LIMIT, || Ok(get(&cluster, "/api/v1/streams/t")?["name"] == "t"))?;
     (1..3).try_for_each(|node| cluster.kill(node))?;
     insist(&cluster, 0, "recover --yes")?;
     wait_until("the node is ready", LIMIT, || Ok(cluster.unready(0).is_none()))?;
     publish(cluster.mqtt(0), 0..3)?;
 
     let path = "/api/v1/streams/t/messages?filter=dev/0&limit=1";
-    let first = cluster.json(0, path)?;
-    let second = cluster.json(0, &format!("{path}&after={}", first["next"].as_str().unwrap()))?;
+    let first = get(&cluster, path)?;
+    let second = get(&cluster, &format!("{path}&after={}", first["next"].as_str().unwrap()))?;
     let [first, second] = [first, second].map(|page| page["messages"][0].clone());
     assert!(second["offset"].as_u64() > first["offset"].as_u64(), "{first} {second}");
 
@@ -552,8 +572,17 @@ fn a_change_that_loses_its_quorum_after_it_was_stored_succeeds_or_says_that_it_c
     let change = ["stream", "change", "t", "--keep", "1h"];
     let (mut command, until) = (cluster.command(0, &change)?, Instant::now() + LIMIT);
     // The command ends about 50 ms after the change is stored, so this does not pause.
-    while cluster.json(0, "/api/v1/streams/t")?["keepSeconds"] != 3600 && command.exited()?.is_none() {
+    loop {
+        let has_ended = command.exited()?.is_some();
+        if get(&cluster, "/api/v1/streams/t")?["keepSeconds"] == 3600 {
+            break;
+        }
         assert!(Instant::now() < until, "the change is not stored");
+        if has_ended {
+            // An election has made the command fail before it stored anything.
+            assert!(!command.wait(LIMIT)?.success(), "{}", command.log());
+            command = cluster.command(0, &change)?;
+        }
     }
     (1..3).try_for_each(|node| cluster.stop(node))?;
     let (status, text) = (command.wait(LIMIT)?, command.log());
