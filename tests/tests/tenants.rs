@@ -106,7 +106,8 @@ fn each_quota_holds_on_three_nodes_and_after_a_restart() -> io::Result<()> {
     let mut sleeper = Client::connect(cluster.mqtt(0), &stored("acme", "sleeper"))?;
     assert_eq!(sleeper.subscribe("queue", 1)?, 1);
     sleeper.disconnect()?;
-    let mut publisher = Client::connect(cluster.mqtt(1), &live("acme", "publisher"))?;
+    // The publisher uses the node of the subscriber. Other nodes may not know the new subscription for 50 ms.
+    let mut publisher = Client::connect(cluster.mqtt(0), &live("acme", "publisher"))?;
     assert_eq!(publisher.publish("queue", &"x".repeat(1000), 1, false)?, 0);
     for topic in ["kept/1", "kept/2"] {
         assert!(publisher.publish(topic, "four", 1, true)? < 0x80);
@@ -146,11 +147,16 @@ fn each_quota_holds_on_three_nodes_and_after_a_restart() -> io::Result<()> {
             );
         }
 
-        let (log, metrics) = (std::fs::read_to_string(cluster.log(2))?, cluster.ask(2, "GET /metrics", "")?.1);
-        let events = run(&cluster, 0, "events --tenant acme")?;
-        for quota in ["PersistentSessions", "PersistentSubscriptions", "PersistentSessionSpaceBytes", "RetainTopics"] {
+        let quotas = ["PersistentSessions", "PersistentSubscriptions", "PersistentSessionSpaceBytes", "RetainTopics"];
+        // Another thread writes the log, and the events lack those of a node that takes over a second to respond.
+        wait_until("the log and the events name each quota", LIMIT, || {
+            let (log, events) = (std::fs::read_to_string(cluster.log(2))?, run(&cluster, 0, "events --tenant acme")?);
+            Ok(quotas.iter().all(|quota| log.contains(*quota) && events.contains(*quota)))
+        })?;
+        let metrics = cluster.ask(2, "GET /metrics", "")?.1;
+        for quota in quotas {
             let counted = format!("hermod_tenant_refusals_total{{tenant=\"acme\",quota=\"Total{quota}\"}} 1");
-            assert!(log.contains(quota) && events.contains(quota) && metrics.contains(&counted), "{quota}: {events}");
+            assert!(metrics.contains(&counted), "{quota}: {metrics}");
         }
         assert!(!cluster.get(2, "/metrics")?.1.contains("acme"), "the names of tenants need a token");
         if round == 0 {
@@ -187,10 +193,14 @@ fn the_connect_rate_does_not_refuse_a_client_that_a_rebalance_moves() -> io::Res
     run(&cluster, 0, "tenant set acme TotalConnectPerSecond=1")?;
     let use_up_rate = |node| wait_until("the rate is used up", LIMIT, || Ok(connect(node, "new").is_err()));
     use_up_rate(1)?;
-    let _rebalance = cluster.command(0, &["rebalance"])?;
+    let mut rebalance = cluster.command(0, &["rebalance"])?;
     let mut moved = None;
     wait_until("a client is disconnected", LIMIT, || {
         moved = clients.iter_mut().find_map(|(id, client)| client.subscribe("t", 0).is_err().then_some(*id));
+        // The command warns that it has left out a node that took over a second to respond.
+        if moved.is_none() && rebalance.exited()?.is_some() && rebalance.log().contains("did not answer in time") {
+            rebalance = cluster.command(0, &["rebalance"])?;
+        }
         Ok(moved.is_some())
     })?;
     // A load balancer may also send the client back to its node.
@@ -430,8 +440,12 @@ fn a_group_of_nodes_serves_only_its_tenants_and_others_send_clients_there() -> i
         wait_until("the node has applied the group", LIMIT, || Ok(code(node, tenant)? == expected))?;
     }
     for command in ["can-stop", "drain"] {
-        let (code, why) = cluster.run(0, &[command, &cluster.addresses()[2].ip().to_string()])?;
-        assert!(code != Some(0) && why.contains("the group \"blue\""), "{command}: {why}");
+        // While another node stalls, the commands name the quorum instead.
+        wait_until(&format!("{command} names the group"), LIMIT, || {
+            let (code, why) = cluster.run(0, &[command, &cluster.addresses()[2].ip().to_string()])?;
+            assert_ne!(code, Some(0), "{command}: {why}");
+            Ok(why.contains("the group \"blue\""))
+        })?;
     }
     run(&cluster, 0, "tenant set typo NodeGroup=bleu")?;
     wait_until("a group without nodes raises an alarm", LIMIT, || Ok(cluster.get(0, "/ready")?.1.contains("bleu")))?;
@@ -446,7 +460,8 @@ fn a_group_of_nodes_serves_only_its_tenants_and_others_send_clients_there() -> i
 
 /// Gives a tenant sessions in all ranges with a waiting message each, retained messages, a ban, a token and a quota.
 fn fill(cluster: &Cluster<'_>, tenant: &str) -> io::Result<()> {
-    for number in 0..8 {
+    // The last subscriber uses the node of the publisher, which then has all routes. Other nodes may take 50 ms.
+    for number in (0..8).rev() {
         let id = format!("meter-{number}");
         let mut meter = Client::connect(cluster.mqtt(number % 4), &stored(tenant, &id))?;
         assert_eq!(meter.subscribe("orders", 2)?, 2);
