@@ -132,8 +132,10 @@ fn a_listener_accepts_a_valid_certificate_of_version_1_only_with_its_setting() -
         [true, false, false, false]
     );
     let subject = pki.openssl("x509 -in good.pem -noout -subject -nameopt RFC2253")?;
-    let events = node.run(&["events", "--json"])?.1;
-    assert!(events.contains(subject.trim().trim_start_matches("subject=")), "{subject}{events}");
+    let subject = subject.trim().trim_start_matches("subject=");
+    wait_until(&format!("an event names {subject}"), LIMIT, || {
+        Ok(node.run(&["events", "--json"])?.1.contains(subject))
+    })?;
 
     // A client with TLS 1.2 proves in another way that it has the key.
     fs::write(pki.path("connect"), b"\x10\x0f\x00\x04MQTT\x04\x02\x00\x00\x00\x03old\xe0\x00")?;

@@ -72,9 +72,9 @@ fn a_node_that_loses_a_task_says_so_ends_its_connections_and_works_after_a_resta
         assert_eq!(node.daemon().exited()?.and_then(|status| status.code()), Some(3), "{task}");
         node.restart()?;
     }
-    let (_, events) = node.run(&["events", "--kind", "alarmBegan"])?;
-    assert!(events.contains("\"wills\" has panicked"), "{events}");
-    Ok(())
+    wait_until("an event names the first panic", LIMIT, || {
+        Ok(node.run(&["events", "--kind", "alarmBegan"])?.1.contains("\"wills\" has panicked"))
+    })
 }
 
 /// Sends a CONNECT with a will, and closes the connection at the first answer, or soon without one.

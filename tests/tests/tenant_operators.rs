@@ -496,7 +496,9 @@ fn the_token_of_a_tenant_is_no_way_around_its_quotas() -> io::Result<()> {
     is_refused(("POST /retain", "x"), "TotalRetainTopics")?;
     is_refused(("PUT /sub", ""), "TotalPersistentSubscriptions")?;
     assert_eq!(send(&node, &token, retained, None)?.0, 200, "it replaces a retained message");
-    assert!(run(&node, "events --tenant acme")?.contains("refused a message from the HTTP API"));
+    wait_until("the refusal is an event", LIMIT, || {
+        Ok(run(&node, "events --tenant acme")?.contains("refused a message from the HTTP API"))
+    })?;
     run(&node, "tenant set acme TotalInboundBytesPerSecond=1")?;
     let large = ("POST /api/v1/publish", r#"{"topic": "a/topic/that/takes/half/a/minute", "payload": "x"}"#);
     assert_eq!(send(&node, &token, large, None)?.0, 200);
@@ -544,7 +546,9 @@ fn a_command_that_misses_a_client_names_its_tenant() -> io::Result<()> {
         flood.publish("a", "x", 1, false)?;
         Ok(run(&node, "top")?.lines().any(|line| line.starts_with("flood") && line.contains("acme")))
     })?;
-    assert!(run(&node, "events")?.lines().any(|line| line.contains("acme") && line.contains("connected to")));
+    wait_until("the event names the tenant", LIMIT, || {
+        Ok(run(&node, "events")?.lines().any(|line| line.contains("acme") && line.contains("connected to")))
+    })?;
 
     assert_eq!(run(&node, "ban add client flood --tenant acme")?, "the client flood is banned\n");
     assert!(flood.closed()?.is_some());
