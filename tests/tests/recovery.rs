@@ -232,10 +232,10 @@ fn a_range_that_needs_an_evicted_node_counts_as_available_as_long_as_that_node_r
     let mut seen = String::new();
     let told = wait_until("the status names the danger and the remedy", LIMIT, || {
         seen = cluster.run(0, &["status"])?.1;
-        Ok(seen.contains(advice) && seen.contains("tolerates no further node failure"))
+        // During an election, a range is rightly unavailable.
+        Ok(seen.contains(advice) && seen.contains("tolerates no further node failure") && !seen.contains("unavailable"))
     });
     assert!(told.is_ok(), "{seen}");
-    assert!(!seen.contains("unavailable"), "{seen}");
     // A busy machine may hold an election at the moment of the command.
     wait_until("there is nothing to recover", LIMIT, || Ok(cluster.run(0, &["recover", "--dry-run"])?.0 == Some(0)))
 }

@@ -59,8 +59,13 @@ fn a_refused_switch_or_promotion_names_its_cause() -> io::Result<()> {
     until_says(&cluster, 2, "region promote west --yes", false, "east still works")?;
     assert!(cluster.get(0, "/metrics")?.1.contains("hermod_region_lag_seconds{region=\"west\"} "));
     until_says(&cluster, 2, "drain n2", true, "")?;
-    let (status, why) = cluster.ask(0, "POST /api/v1/regions/west/switch", "")?;
-    assert!(status == 409 && why.contains("hermod drain NODE --undo"), "{why}");
+    wait_until("the refusal names the drained node", LIMIT, || {
+        let (status, why) = cluster.ask(0, "POST /api/v1/regions/west/switch", "")?;
+        // An election is named first.
+        let is_named = why.contains("hermod drain NODE --undo");
+        assert!(status == 409 && (is_named || why.contains("a switch needs a majority")), "{why}");
+        Ok(is_named)
+    })?;
     until_says(&cluster, 2, "drain n2 --undo", true, "")?;
 
     // Without a majority, the standby falls behind, and a new node gets no replica.
@@ -151,8 +156,8 @@ fn a_backup_without_quorum_has_the_sessions_that_a_stuck_promotion_has_frozen() 
     wait_until("the promotion begins", LIMIT, || Ok(cluster.ask(2, promote, "")?.0 == 200))?;
     cluster.resume(0)?;
     until_says(&cluster, 0, "status", false, "until its promotion is complete")?;
-    let why = cluster.unready(0).unwrap_or_default();
-    assert!(why.contains("has frozen this replica"), "{why}");
+    let (status, why) = cluster.get(0, "/ready")?;
+    assert!(status != 200 && why.contains("has frozen this replica"), "{status} {why}");
     let nodes = cluster.json(2, "/api/v1/cluster")?["nodes"].take();
     let standby = nodes.as_array().and_then(|nodes| nodes.iter().find(|node| node["name"] == "n2"));
     let refusal = standby.and_then(|node| node["stopRefuses"].as_str());

@@ -32,8 +32,12 @@ fn an_evicted_node_ends_and_takes_part_again_after_its_restart() -> io::Result<(
     cluster.change_arguments(vec!["--no-rejoin".to_owned()]);
     for expected in [3, 4] {
         let evicted = cluster.json(1, "/cluster")?["me"].as_str().unwrap_or_default().to_owned();
-        let (code, text) = cluster.run(0, &["evict", &evicted])?;
-        assert_eq!(code, Some(0), "{text}");
+        // The command refuses while the third node stalls, or while the members of a range change.
+        wait_until("the node is evicted", LIMIT, || {
+            let (code, text) = cluster.run(0, &["evict", &evicted])?;
+            assert!(code == Some(0) || text.contains("would lose their majority"), "{text}");
+            Ok(code == Some(0))
+        })?;
         let mut ended = None;
         wait_until("the evicted node ends", LIMIT, || {
             ended = cluster.left(1)?;
