@@ -274,9 +274,10 @@ async fn a_will_that_the_renewed_login_denies_is_dropped_although_a_listed_user_
     device.send(by_auth(ReasonCode::ReAuthenticate, "badge:ann:narrow")).await;
     assert_eq!(reason(&mut device).await, ReasonCode::Success);
     drop(device);
-    // The CONNACK waits for earlier wills of the client.
     cluster.connect(0, with_method("badge:ann")).await;
-    assert_eq!(cluster.members[0].node.metrics.node().dropped.get(counters::WILL_NOT_AUTHORIZED), 1);
+    let dropped = || cluster.members[0].node.metrics.node().dropped.get(counters::WILL_NOT_AUTHORIZED);
+    until("the will is dropped", || dropped() > 0).await;
+    assert_eq!(dropped(), 1);
 }
 
 #[tokio::test]
