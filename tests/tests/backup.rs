@@ -1,5 +1,6 @@
 //! Tests of `hermod backup` and `hermod restore` with running nodes.
 
+use crate::eight_ranges::replicas;
 use backup_file::{Block, Reader, Record, SettingKind, records};
 use hermod_tests::lab::{Cluster, ClusterSetup, Net};
 use hermod_tests::released::{self, KINDS};
@@ -469,7 +470,8 @@ fn a_node_that_awaits_a_restore_accepts_clients_only_after_it_and_also_after_a_r
     new.launch(0)?;
     let refusal = || Client::refused(new.mqtt(0), &Connect::persistent(Level::V5, "pump"));
     wait_until("the node refuses clients", LIMIT, || Ok(refusal().is_ok_and(|code| code == 0x88)))?;
-    assert!(new.unready(0).is_some_and(|why| why.contains("hermod restore")));
+    let (status, why) = new.get(0, "/ready")?;
+    assert!(status == 503 && why.contains("hermod restore"), "{status}: {why}");
     assert_eq!(new.run(0, &["status"])?.0, Some(2));
     assert_eq!(new.run(0, &["backup", "create", &format!("{file}.empty")])?.0, Some(1));
     assert_eq!(new.run(0, &["restore", &file])?.0, Some(0));
@@ -673,12 +675,11 @@ fn a_backup_without_quorum_reads_all_survivors_and_names_the_ranges_that_it_lack
     let mut cluster = Cluster::start(&net, ClusterSetup::of(5)?.in_eight_ranges(), scratch.path(), LIMIT)?;
     wait_until("each node has its share of the sessions", LIMIT, || Ok(cluster.shares_sessions()))?;
     fill_meters(&cluster)?;
-    let has = |cluster: &Cluster<'_>, node: usize, range: u64| {
-        cluster.ranges(node).is_ok_and(|all| all.iter().any(|it| it.id.starts_with(&format!("{range}@"))))
-    };
-    let (lost, left): (Vec<usize>, Vec<usize>) = (0..5).partition(|node| has(&cluster, *node, 8));
+    let placed = replicas(&cluster)?;
+    let has = |node: usize, range: u64| placed[node].iter().any(|it| it.id.starts_with(&format!("{range}@")));
+    let (lost, left): (Vec<usize>, Vec<usize>) = (0..5).partition(|node| has(*node, 8));
     lost.iter().try_for_each(|node| cluster.kill(*node))?;
-    let kept = (8..16).filter(|range| left.iter().any(|node| has(&cluster, *node, *range))).count();
+    let kept = (8..16).filter(|range| left.iter().any(|node| has(*node, *range))).count();
     let (code, text) = cluster.run(left[0], &["backup", "create", &file, "--without-quorum"])?;
     assert!(code == Some(0) && text.contains(&format!("backed up {kept} sessions")), "{kept}: {text}");
     assert!(text.contains(&format!("in {} session range", 8 - kept)) && text.contains(" (8"), "{text}");
