@@ -1,6 +1,6 @@
 //! Tests of `hermod backup` and `hermod restore` with running nodes.
 
-use crate::eight_ranges::replicas;
+use crate::eight_ranges::{replicas, until_replicated};
 use backup_file::{Block, Reader, Record, SettingKind, records};
 use hermod_tests::lab::{Cluster, ClusterSetup, Net};
 use hermod_tests::released::{self, KINDS};
@@ -639,6 +639,7 @@ fn a_survivor_is_backed_up_without_quorum_also_after_a_restart() -> io::Result<(
     for name in ["kept", "revoked"] {
         assert_eq!(cluster.run(0, &["token", "add", name, "--role", "view"])?.0, Some(0));
     }
+    until_replicated(&cluster)?;
     cluster.kill(1)?;
     cluster.kill(2)?;
     assert!(cluster.run(0, &["token", "remove", "revoked"])?.1.contains("not committed"));
@@ -675,6 +676,7 @@ fn a_backup_without_quorum_reads_all_survivors_and_names_the_ranges_that_it_lack
     let mut cluster = Cluster::start(&net, ClusterSetup::of(5)?.in_eight_ranges(), scratch.path(), LIMIT)?;
     wait_until("each node has its share of the sessions", LIMIT, || Ok(cluster.shares_sessions()))?;
     fill_meters(&cluster)?;
+    until_replicated(&cluster)?;
     let placed = replicas(&cluster)?;
     let has = |node: usize, range: u64| placed[node].iter().any(|it| it.id.starts_with(&format!("{range}@")));
     let (lost, left): (Vec<usize>, Vec<usize>) = (0..5).partition(|node| has(*node, 8));

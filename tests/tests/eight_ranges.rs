@@ -21,6 +21,14 @@ pub(crate) fn replicas(cluster: &Cluster<'_>) -> io::Result<Vec<Vec<Range>>> {
     Ok(all)
 }
 
+/// Waits until each replica has applied all acknowledged writes. An acknowledgment needs only a quorum.
+pub(crate) fn until_replicated(cluster: &Cluster<'_>) -> io::Result<()> {
+    let before = replicas(cluster)?.concat();
+    let lags =
+        |now: &Range| before.iter().any(|it| it.store == now.store && it.id == now.id && it.applied > now.applied);
+    wait_until("no replica lags", LIMIT, || Ok(!replicas(cluster)?.iter().flatten().any(lags)))
+}
+
 /// Each of four nodes has the sessions in some of eight ranges, and serves the clients of all.
 #[test]
 fn sessions_in_eight_ranges_lose_nothing_when_a_node_is_killed() -> io::Result<()> {
@@ -66,6 +74,7 @@ fn a_range_without_any_replica_goes_on_empty_after_a_confirmation() -> io::Resul
     }
     let mut control = Client::connect(cluster.mqtt(0), &Connect::clean(Level::V5, "control"))?;
     assert_eq!(control.publish("orders", "waiting", 1, false)?, 0);
+    until_replicated(&cluster)?;
     lost.iter().try_for_each(|node| cluster.kill(*node))?;
 
     wait_until("the command asks before it gives up sessions", LIMIT, || {
