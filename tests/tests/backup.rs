@@ -162,6 +162,8 @@ fn a_cluster_that_is_backed_up_under_load_is_restored_into_one_and_three_nodes()
     asleep.disconnect()?;
     let mut listener = persistent(cluster.mqtt(2), "listener")?;
     listener.subscribe("numbers/+", 1)?;
+    // The other nodes may use their old routes for another 50 ms.
+    until_replicated(&cluster)?;
     let load = Load::default();
     let facts = thread::scope(|scope| -> io::Result<Facts> {
         let load = &load;
