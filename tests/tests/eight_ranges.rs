@@ -214,12 +214,16 @@ fn the_move_to_eight_ranges_keeps_the_counters_and_the_last_node_runs_without_a_
     let run = |cluster: &Cluster<'_>, command: &[&str]| {
         cluster.run(0, command).map(|(code, text)| assert_eq!(code, Some(0), "{command:?}: {text}"))
     };
+    let until_yes = |cluster: &Cluster<'_>, command: &[&str]| {
+        wait_until(&command.join(" "), LIMIT, || Ok(cluster.run(0, command)?.0 == Some(0)))
+    };
     let others: Vec<String> = cluster.addresses()[1..].iter().map(|address| address.ip().to_string()).collect();
     // With a single voter, each drain finds ranges whose only voter is drained.
     run(&cluster, &["balancer", "set", "ReplicaCntBalancer", "votersPerRange=1"])?;
     others.iter().try_for_each(|name| run(&cluster, &["drain", name]))?;
     for (node, name) in (1..).zip(&others) {
-        run(&cluster, &["can-stop", name])?;
+        // A range that still changes its members needs all its voters.
+        until_yes(&cluster, &["can-stop", name])?;
         cluster.kill(node)?;
         let is_stopped = || Ok(cluster.run(0, &["can-stop", name])?.1.contains("already stopped"));
         wait_until("the first node has noticed the death", LIMIT, is_stopped)?;
@@ -233,7 +237,7 @@ fn the_move_to_eight_ranges_keeps_the_counters_and_the_last_node_runs_without_a_
         Ok(fs::read_to_string(cluster.log(0))?.contains("no seed answers"))
     })?;
     // The message that was dropped on purpose is a problem of its client.
-    run(&cluster, &["status", "--cluster-only"])?;
+    until_yes(&cluster, &["status", "--cluster-only"])?;
     cluster.kill(0)?;
 
     let alone = Node::start(NodeSetup { data_dir: Some(cluster.copy(0)?), ..NodeSetup::default() })?;
