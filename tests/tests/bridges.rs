@@ -38,8 +38,17 @@ fn messages_of_any_qos_wait_for_the_remote_broker_and_another_node_takes_over() 
     centre.daemon().kill()?;
 
     let file = scratch.path().join("centre.yml");
-    fs::write(&file, keys(&centre))?;
-    let (code, text) = cluster.run(0, &["bridges", "set", "centre", &file.to_string_lossy()])?;
+    // A new cluster still switches its log format, and during an election no node knows the size of the queue.
+    let set = |node: usize, keys: String| -> io::Result<(Option<i32>, String)> {
+        fs::write(&file, keys)?;
+        let mut told = (None, String::new());
+        wait_until("the node can judge the change", LIMIT, || {
+            told = cluster.run(node, &["bridges", "set", "centre", &file.to_string_lossy()])?;
+            Ok(!["upgrade all nodes", "no node that answers", "an unknown amount"].iter().any(|it| told.1.contains(it)))
+        })?;
+        Ok(told)
+    };
+    let (code, text) = set(0, keys(&centre))?;
     assert_eq!(code, Some(0), "{text}");
     let receivers = || cluster.json(0, "/api/v1/subscriptions?topic=sensors/1");
     wait_until("the bridge has subscribed", LIMIT, || Ok(receivers()?.to_string().contains("$bridge/centre")))?;
@@ -48,27 +57,31 @@ fn messages_of_any_qos_wait_for_the_remote_broker_and_another_node_takes_over() 
     for (number, qos) in (0..200).zip([1, 2, 0].into_iter().cycle()) {
         assert_eq!(sensor.publish("sensors/1", &number.to_string(), qos, false)?, 0);
     }
-    assert_eq!(cluster.json(0, "/api/v1/bridges")?[0]["messages"], 200, "a change relies on this number");
+    let queued = until_bridge(&cluster, 0, "a node runs the bridge", |_| true)?;
+    assert_eq!(queued["messages"], 200, "a change relies on this number");
     let waiting = until_bridge(&cluster, 0, "the bridge has tried to connect", |it| it["fault"] != "connecting")?;
     assert!(waiting["fault"].to_string().contains("cannot connect"), "{waiting}");
 
-    fs::write(&file, keys(&centre).replace("sensors/#", "meters/#"))?;
-    let (code, text) = cluster.run(1, &["bridges", "set", "centre", &file.to_string_lossy()])?;
+    let (code, text) = set(1, keys(&centre).replace("sensors/#", "meters/#"))?;
     assert!(code != Some(0) && text.contains("200 waiting messages, and those for sensors/# would be lost"), "{text}");
 
     let wider = keys(&centre).replace("sensors/#", "+/#").replace("{remote:", "{queueBytes: 1GB, remote:");
-    fs::write(&file, wider)?;
-    let (code, text) = cluster.run(1, &["bridges", "set", "centre", &file.to_string_lossy()])?;
+    let (code, text) = set(1, wider)?;
     assert_eq!(code, Some(0), "a wider filter passes all waiting messages on: {text}");
 
-    let runner = cluster.wait_leader("inbox", LIMIT)?;
+    // The name of a node is its cluster address.
+    let running = until_bridge(&cluster, 0, "a node runs the bridge", |_| true)?;
+    let name = running["node"].as_str().unwrap_or_default();
+    let runner = (0..3)
+        .find(|node| name.starts_with(&format!("{}:", cluster.mqtt(*node).ip())))
+        .ok_or(io::ErrorKind::NotFound)?;
     cluster.kill(runner)?;
     centre.restart()?;
     let (other, mut there) = ((runner + 1) % 3, Client::connect(centre.mqtt(), &watch)?);
     let wanted: Vec<_> = (0..200).map(|number| ("hall/sensors/1".to_owned(), number.to_string())).collect();
     assert_eq!(there.messages(200)?, wanted);
     let moved = until_bridge(&cluster, other, "the queue is empty", |it| it["fault"].is_null() && it["messages"] == 0)?;
-    assert_ne!(moved["node"], waiting["node"]);
+    assert_ne!(moved["node"], running["node"]);
 
     assert_eq!(cluster.run(other, &["bridges", "remove", "centre"])?.0, Some(0));
     let sessions = || cluster.json(other, "/api/v1/clients?search=bridge");
