@@ -22,34 +22,33 @@ fn every_node_warns_before_a_queue_is_full_and_reports_its_losses() -> io::Resul
     let mut meter = Client::connect(cluster.mqtt(1), &Connect::clean(Level::V5, "meter"))?;
     let mut publish =
         |count, bytes| (0..count).try_for_each(|_| meter.publish("readings", &"x".repeat(bytes), 1, false).map(drop));
-    // During an election, the overview names that first.
+    // During an election, the status and the overview name that first.
     let overview_says =
-        |node, text: &str| wait_until(text, LIMIT, || Ok(cluster.ask(node, "GET /ui/overview", "")?.1.contains(text)));
-    let all_begin_with = |start: &str| {
-        (0..3).try_for_each(|node| {
-            wait_until(start, LIMIT, || {
-                let (code, text) = cluster.run(node, &["status"])?;
-                Ok(code == Some(2) && text.starts_with(start) && text.contains("The client is offline"))
-            })?;
-            overview_says(node, start)?;
-            assert!(
-                !cluster.get(node, "/cluster")?.1.contains("writer"),
-                "a request without a token learns no client id"
-            );
-            Ok::<_, io::Error>(())
-        })
+        |node: usize, text: &str| cluster.ask(node, "GET /ui/overview", "").map(|it| it.1.contains(text));
+    let begins_with = |node: usize, start: &str| -> io::Result<bool> {
+        let (code, text) = cluster.run(node, &["status"])?;
+        assert!(!cluster.get(node, "/cluster")?.1.contains("writer"), "a request without a token learns no client id");
+        let is_in_status = code == Some(2) && text.starts_with(start) && text.contains("The client is offline");
+        Ok(is_in_status && overview_says(node, start)?)
     };
 
     publish(9, 90_000)?;
-    // The growth shows only after two looks of the leader. So it goes on, in steps too small to fill the queue.
-    wait_until("the leader has seen the queue grow", LIMIT, || {
+    // Each new leader has to see the growth itself. So it goes on, in steps too small to fill the queue.
+    for node in 0..3 {
+        wait_until("the node warns of the growing queue", LIMIT, || {
+            publish(1, 1)?;
+            begins_with(node, "A queue will soon be full.")
+        })?;
+    }
+    wait_until("the time until the queue is full is shown", LIMIT, || {
         publish(1, 1)?;
-        Ok(cluster.run(0, &["status"])?.1.contains("will be full"))
+        Ok(cluster.run(0, &["status"])?.1.contains("will be full")
+            && overview_says(2, "The queue of writer will be full in")?)
     })?;
-    all_begin_with("A queue will soon be full.")?;
-    overview_says(2, "The queue of writer will be full in")?;
     publish(3, 90_000)?;
-    all_begin_with("Acknowledged messages were dropped.")?;
+    for node in 0..3 {
+        wait_until("the node reports the loss", LIMIT, || begins_with(node, "Acknowledged messages were dropped."))?;
+    }
 
     // The trouble of one client is one warning that names it, and not the trouble of the cluster.
     for node in 0..3 {
