@@ -403,7 +403,9 @@ fn from_the_alarm_on_only_the_tenant_that_fills_the_disk_is_refused() -> io::Res
     wait_until("the greedy tenant is refused", LIMIT, || Ok(greedy.publish("queue", "x", 1, false)? == 0x97))?;
     assert_eq!(greedy.publish("kept", "x", 1, true)?, 0x97);
     assert!(quiet.publish("queue", "x", 1, false)? == 0 && quiet.publish("kept", "x", 1, true)? < 0x80);
-    assert!(node.log().contains("the tenant stores more than the average tenant"));
+    wait_until("the log names the cause", LIMIT, || {
+        Ok(node.log().contains("the tenant stores more than the average tenant"))
+    })?;
     disk.free()?;
     wait_until("the greedy tenant is served again", LIMIT, || Ok(greedy.publish("queue", "x", 1, false)? == 0))
 }
