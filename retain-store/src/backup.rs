@@ -18,6 +18,8 @@ pub struct RetainedSnapshot<'a> {
     pub(crate) keys: &'a dyn KvRead,
     /// Latest time of a change in the snapshot, in milliseconds since 1970.
     pub(crate) newest_stamp: u64,
+    /// Key prefixes of the deleted tenants whose messages a recovery has brought back. They are left out.
+    pub(crate) revived: Vec<Vec<u8>>,
 }
 
 impl fmt::Debug for RetainedSnapshot<'_> {
@@ -40,12 +42,14 @@ impl RetainedSnapshot<'_> {
     /// Calls `each` with the key and the value of each topic, until it returns [`Visit::Enough`] or an error.
     fn scan(&self, each: &mut EachStored<'_>) -> Result<(), KvError> {
         let (all, mut failed) = (schema::keys(KeyKind::Retained), None);
-        self.keys.scan(&all.start..&all.end, &mut |key, value| match each(key, value) {
-            Ok(visit) => visit,
-            Err(error) => {
+        self.keys.scan(&all.start..&all.end, &mut |key, value| {
+            if self.revived.iter().any(|prefix| key.starts_with(prefix)) {
+                return Visit::More;
+            }
+            each(key, value).unwrap_or_else(|error| {
                 failed = Some(error);
                 Visit::Enough
-            }
+            })
         })?;
         let doing = "read a retained message";
         failed.map_or(Ok(()), |error| Err(KvError { doing, cause: error.to_string() }))
@@ -164,7 +168,7 @@ mod tests {
         for (topic, payload) in [("b", "new"), ("c", ""), ("d", "new")] {
             set(topic, payload).await;
         }
-        let before = RetainedSnapshot { keys: &first, newest_stamp };
+        let before = RetainedSnapshot { keys: &first, newest_stamp, revived: Vec::new() };
         let pairs = |found: [(&str, &str); 3]| found.map(|(topic, payload)| (topic.to_owned(), payload.to_owned()));
         assert_eq!(all(&before), pairs([("a", "old"), ("b", "old"), ("c", "old")]));
         let read = store.snapshot(&mut |after| {

@@ -18,6 +18,8 @@ use bytestring::ByteString;
 /// - `ADOPT`: tenant id, stored message
 /// - `CLEAR`: tenant id, topic
 /// - `PURGE`: maximum number of messages to remove
+/// - `BEGIN`: tenant id, generation
+/// - `GUARDED`: tenant id, generation, and any other whole command
 #[derive(Debug)]
 pub(crate) enum Command {
     /// Sets the retained message of its topic, or clears it and leaves a tombstone. Changes nothing if the topic has a
@@ -42,6 +44,10 @@ pub(crate) enum Command {
     Clear { tenant: TenantId, topic: TopicName },
     /// Removes at most `max` expired retained messages.
     Purge { max: u64 },
+    /// Begins a generation of a tenant's name, unless the tenant has a retained message.
+    Begin { tenant: TenantId, generation: u32 },
+    /// Removes the messages of a tenant if they belong to an earlier generation, and then applies another command.
+    Guarded { tenant: TenantId, generation: u32, then: Box<Command> },
 }
 
 const FORMAT: u8 = 1;
@@ -52,6 +58,8 @@ const ADOPT: u8 = 4;
 const SET_AND_TELL: u8 = 5;
 const TELL: u8 = 6;
 const ONCE: u8 = 7;
+const BEGIN: u8 = 8;
+const GUARDED: u8 = 9;
 
 impl Command {
     pub(crate) fn encode_set(tenant: &TenantId, message: &Message, sent: &Sent, topics_max: Option<u64>) -> Bytes {
@@ -111,6 +119,23 @@ impl Command {
         out.into()
     }
 
+    pub(crate) fn encode_begin(tenant: &TenantId, generation: u32) -> Bytes {
+        Self::encode_generation(BEGIN, tenant, generation, &[])
+    }
+
+    pub(crate) fn encode_guarded(tenant: &TenantId, generation: u32, then: &[u8]) -> Bytes {
+        Self::encode_generation(GUARDED, tenant, generation, then)
+    }
+
+    fn encode_generation(op: u8, tenant: &TenantId, generation: u32, rest: &[u8]) -> Bytes {
+        let mut out = Vec::with_capacity(8 + tenant.as_str().len() + rest.len());
+        out.extend([FORMAT, op, tenant.as_str().len() as u8]); // fits, because TenantId::LENGTH_MAX is 255
+        out.put_slice(tenant.as_str().as_bytes());
+        put_varint(&mut out, u64::from(generation));
+        out.put_slice(rest);
+        out.into()
+    }
+
     pub(crate) fn decode(bytes: &Bytes) -> Result<Self, WireError> {
         let mut r = Reader::new(bytes.clone());
         match r.u8()? {
@@ -152,6 +177,18 @@ impl Command {
                 r.finish()?;
                 Ok(Self::Purge { max })
             }
+            BEGIN => {
+                let (tenant, generation) = (tenant(&mut r)?, generation(&mut r)?);
+                r.finish()?;
+                Ok(Self::Begin { tenant, generation })
+            }
+            GUARDED => {
+                let (tenant, generation, then) = (tenant(&mut r)?, generation(&mut r)?, r.rest());
+                if then.get(1) == Some(&GUARDED) {
+                    return Err(WireError::Invalid { what: "a guarded command", value: u64::from(GUARDED) });
+                }
+                Ok(Self::Guarded { tenant, generation, then: Box::new(Self::decode(&then)?) })
+            }
             other => Err(WireError::Invalid { what: "the kind of a retain command", value: u64::from(other) }),
         }
     }
@@ -161,6 +198,11 @@ fn tenant(r: &mut Reader) -> Result<TenantId, WireError> {
     let len = usize::from(r.u8()?);
     let text = ByteString::try_from(r.bytes(len)?).ok().and_then(|text| TenantId::new(text).ok());
     text.ok_or(WireError::Text("tenant id"))
+}
+
+fn generation(r: &mut Reader) -> Result<u32, WireError> {
+    let value = r.varint()?;
+    u32::try_from(value).map_err(|_| WireError::Invalid { what: "the generation of a tenant", value })
 }
 
 /// Reply of the replicas to a command for retained messages: one byte, and for a purge also the number of removed
@@ -173,7 +215,8 @@ pub(crate) enum Reply {
     /// The tenant already has the maximum number of topics; nothing was changed.
     TooMany,
     Purged(u64),
-    /// The topic has a retained message that was sent later; nothing was changed.
+    /// The topic has a retained message that was sent later, or a tenant whose generation should end still has one;
+    /// nothing was changed.
     Outdated,
     /// The will was delivered before, or the topic of an imported message has one already; nothing was changed.
     Repeated,

@@ -2,6 +2,7 @@
 
 use crate::api::RetainListener;
 use crate::command::{Command, Reply};
+use crate::generations::{self, Generations};
 use crate::head::{Head, Heads, TopicHash};
 use crate::order::Order;
 use crate::schema::{self, KeyKind};
@@ -78,6 +79,7 @@ pub struct RetainFigures {
     newest_stamp: AtomicU64,
     leads: AtomicBool,
     pub(crate) order: Order,
+    pub(crate) generations: Generations,
 }
 
 impl RetainFigures {
@@ -207,7 +209,50 @@ impl RetainCoproc {
                 Reply::Done
             }
             Command::Purge { max } => Reply::Purged(self.purge(cx.stamped, max, space)?),
+            Command::Begin { tenant, .. } if self.figures.usage_at(&schema::tenant_prefix(&tenant)).topics > 0 => {
+                Reply::Outdated
+            }
+            Command::Begin { tenant, generation } => {
+                self.enter(&tenant, generation, space)?;
+                Reply::Done
+            }
+            Command::Guarded { tenant, generation, then } => {
+                self.enter(&tenant, generation, space)?;
+                self.apply(cx, *then, space)?
+            }
         })
+    }
+
+    /// Raises the stored generation of a tenant, and removes the messages and tombstones of the earlier one.
+    fn enter(&mut self, tenant: &TenantId, generation: u32, space: &mut dyn KvSpace) -> Result<(), KvError> {
+        if generations::stored(tenant, &*space)? >= generation {
+            return Ok(());
+        }
+        let (all, mut expiries, mut freed, mut failed) = (schema::tenant_keys(tenant), Vec::new(), 0, None);
+        space.scan(&all.start..&all.end, &mut |key, value| {
+            let head = match Stored::decode(Bytes::copy_from_slice(value)) {
+                Ok(stored) => Head::of(&stored),
+                Err(error) => {
+                    failed = Some(error);
+                    return Visit::Enough;
+                }
+            };
+            expiries.extend(head.expires_at.map(|at| schema::expiry_key(at, key)));
+            freed += head.usage().bytes;
+            self.heads.set(TopicHash::of(key), None);
+            self.count(key, Some(head), None);
+            Visit::More
+        })?;
+        if let Some(error) = failed {
+            return Err(damaged(error));
+        }
+        for expiry in &expiries {
+            space.delete(expiry);
+        }
+        space.delete_range(&all.start..&all.end);
+        space.freed(freed);
+        space.put(&schema::generation_key(tenant), &generation.to_be_bytes());
+        Ok(())
     }
 
     /// Delivers the will of the connection `from`, unless it was delivered before. Two leaders of the persistent
@@ -392,7 +437,11 @@ impl Coproc for RetainCoproc {
                 return Visit::More;
             }
             let tenant = key.get(2..schema::tenant_prefix_len(key)).unwrap_or_default();
-            each(key, Command::encode_adopt(tenant, value))
+            let adopt = Command::encode_adopt(tenant, value);
+            match schema::tenant(key) {
+                Some(tenant) => each(key, self.figures.generations.guard(&tenant, adopt)),
+                None => each(key, adopt),
+            }
         })
     }
 }

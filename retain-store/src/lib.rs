@@ -16,6 +16,9 @@ mod backup;
 mod command;
 mod coproc;
 mod export;
+mod generations;
+#[cfg(test)]
+mod generations_test;
 mod head;
 mod order;
 mod schema;

@@ -20,6 +20,9 @@ pub(crate) enum KeyKind {
     /// Will that was delivered. Key: this byte, and the session number and the connection number of the will (8 bytes
     /// each, big-endian). The value is empty. An [`Expiry`](Self::Expiry) key says when this entry is removed.
     Will = 3,
+    /// Generation to which the messages of a tenant belong, unless it is 0. Key: this byte and the tenant id. Value:
+    /// the number (4 bytes, big-endian).
+    Generation = 4,
 }
 
 /// Byte between two topic levels in a key.
@@ -37,6 +40,18 @@ pub(crate) fn tenant_prefix(tenant: &TenantId) -> Vec<u8> {
     key.extend([KeyKind::Retained as u8, tenant.len() as u8]); // fits, because TenantId::LENGTH_MAX is 255
     key.extend(tenant);
     key
+}
+
+/// Returns the key range of all retained messages of a tenant.
+pub(crate) fn tenant_keys(tenant: &TenantId) -> Range<Vec<u8>> {
+    let prefix = tenant_prefix(tenant);
+    // No topic has this byte, because it never occurs in UTF-8.
+    let end = [&prefix[..], &[u8::MAX]].concat();
+    prefix..end
+}
+
+pub(crate) fn generation_key(tenant: &TenantId) -> Vec<u8> {
+    [&[KeyKind::Generation as u8][..], tenant.as_str().as_bytes()].concat()
 }
 
 /// Returns the key of a topic's retained message: the tenant's prefix, and the topic with [`SEPARATOR`] in place of

@@ -5,12 +5,14 @@ use crate::api::{PAGE_BYTES, Page, Position, RetainError, RetainFuture};
 use crate::backup::RetainedSnapshot;
 use crate::command::{Command, Reply};
 use crate::coproc::RetainFigures;
+use crate::generations;
 use crate::schema;
 use crate::stored::{self, CLEARLY_LATER, Sent, Stored};
 use crate::walk::Walk;
 use base_kv_api::{KvError, MutateError, RangeClient, Visit};
 use base_types::{Clock, ConnectionOrder, Message, TenantId, TopicFilter, TopicName, WallMs};
 use bytes::{Bytes, BytesMut};
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout_at};
@@ -35,6 +37,8 @@ pub struct RetainStore {
 
 /// First format version of the Raft log with commands that deliver a will only once.
 const ONCE_FORMAT: u32 = 3;
+/// First format version of the Raft log with the generations of tenants.
+const GENERATIONS_FORMAT: u32 = 5;
 /// Maximum number of keys that are read for one page of retained messages, which takes a few milliseconds.
 const LOOKS_MAX: usize = 5_000;
 /// Time after which a page of retained messages ends, because their data has to be read from a slow disk.
@@ -66,6 +70,11 @@ impl RetainStore {
         Self { in_cluster: true, ..self }
     }
 
+    /// Returns the form in which a command that stores a message of a tenant must be proposed.
+    fn guard(&self, tenant: &TenantId, command: Bytes) -> Bytes {
+        self.figures.generations.guard(tenant, command)
+    }
+
     /// Proposes to set or clear a retained message, which has `waited` on this node since it arrived.
     fn set(
         &self,
@@ -81,7 +90,7 @@ impl RetainStore {
             false => self.sent(from),
         };
         // A refused change is not repeated here, because it might overtake a later change of the same topic.
-        let change = self.range.mutate(encode(tenant, message, &sent, topics_max));
+        let change = self.range.mutate(self.guard(tenant, encode(tenant, message, &sent, topics_max)));
         let (clock, began) = (Arc::clone(&self.clock), self.clock.now());
         async move {
             match reply(change.await)? {
@@ -169,7 +178,7 @@ impl RetainStore {
         // Only the times count: the message came over an earlier connection than this one.
         let sent = Sent { from: ConnectionOrder { incarnation: 0, number: received.0 }, at: received };
         let topics_max = self.config.topics_max;
-        let change = self.range.mutate(Command::encode_set(tenant, message, &sent, topics_max));
+        let change = self.range.mutate(self.guard(tenant, Command::encode_set(tenant, message, &sent, topics_max)));
         Box::pin(async move {
             match reply(change.await)? {
                 Reply::Outdated => Ok(()),
@@ -190,7 +199,7 @@ impl RetainStore {
         let [first, second] = [1, 0].map(|incarnation| {
             let mut stored = Vec::with_capacity(stored::encoded_len_max(message));
             stored::encode_to(message, &self.sent(ConnectionOrder { incarnation, number: 0 }), &mut stored);
-            Command::encode_adopt(tenant.as_str().as_bytes(), &stored)
+            self.guard(tenant, Command::encode_adopt(tenant.as_str().as_bytes(), &stored))
         });
         let (range, change) = (Arc::clone(&self.range), self.range.mutate(first));
         async move {
@@ -242,7 +251,7 @@ impl RetainStore {
             true => Command::encode_set_and_tell(tenant, &message, &self.sent(from), topics_max),
             false => Command::encode_tell(tenant, &message),
         };
-        let published = self.range.mutate(Command::encode_once(from, &publish));
+        let published = self.range.mutate(self.guard(tenant, Command::encode_once(from, &publish)));
         Box::pin(async move { changed(reply(published.await)?, topics_max) })
     }
 
@@ -332,6 +341,9 @@ impl RetainStore {
             looks >= LOOKS_MAX || (looks.is_multiple_of(TIMED_LOOKS) && self.clock.now() >= until)
         };
         let read = self.range.read(&mut |keys| {
+            if self.figures.generations.is_revived(tenant, keys)? {
+                return Ok(());
+            }
             tired = Walk::new(tenant, filter, after).run(keys, &mut is_tired, &mut |key, value| {
                 if order.is_later(key, upto) {
                     return Visit::More;
@@ -356,9 +368,7 @@ impl RetainStore {
             })?;
             Ok(())
         });
-        if let Err(KvError { doing, cause }) = read {
-            return Err(RetainError::Unavailable { cause: format!("{doing}: {cause}") });
-        }
+        read.map_err(unreadable)?;
         let next = match (messages.last(), tired) {
             (Some(last), _) if is_full => Some(last.topic.clone()),
             (_, Some(key)) => Some(schema::topic(&key).ok_or_else(|| RetainError::Unavailable {
@@ -390,19 +400,62 @@ impl RetainStore {
         after: Option<&TopicName>,
         max: usize,
     ) -> Result<Vec<TopicName>, RetainError> {
-        let prefix = schema::tenant_prefix(tenant);
-        let start = after
-            .map_or_else(|| prefix.clone(), |after| [&schema::retained_key(tenant, after.as_str())[..], &[0]].concat());
-        // No topic has this byte, because it never occurs in UTF-8.
-        let (end, mut topics) = ([&prefix[..], &[u8::MAX]].concat(), Vec::new());
+        let all = schema::tenant_keys(tenant);
+        let start = after.map_or(all.start, |after| [&schema::retained_key(tenant, after.as_str())[..], &[0]].concat());
+        let (end, mut topics) = (all.end, Vec::new());
         let read = self.range.read(&mut |keys| {
             keys.scan(&start..&end, &mut |key, value| {
                 topics.extend(schema::topic(key).filter(|_| !stored::is_mark(value)));
                 if topics.len() < max { Visit::More } else { Visit::Enough }
             })
         });
-        read.map_err(|KvError { doing, cause }| RetainError::Unavailable { cause: format!("{doing}: {cause}") })?;
+        read.map_err(unreadable)?;
         Ok(topics)
+    }
+
+    /// Sets the present generation of each name whose tenant was deleted. The numbers must come from
+    /// [`Self::begin_generation`]. From then on, messages of earlier generations can't be read on this node.
+    pub fn set_generations(&self, present: Arc<HashMap<TenantId, u32>>) {
+        self.figures.generations.set(present);
+    }
+
+    /// Returns whether all nodes run a release that knows generations.
+    #[must_use]
+    pub fn has_generations(&self) -> bool {
+        self.range.may_write(GENERATIONS_FORMAT)
+    }
+
+    /// Begins a generation after `latest` for the name of a tenant that is being deleted, and returns its number.
+    /// Returns `None` if the tenant still has a retained message. Call it only if [`Self::has_generations`].
+    ///
+    /// # Errors
+    /// When the Raft group refuses the change or does not answer.
+    pub async fn begin_generation(&self, tenant: &TenantId, mut latest: u32) -> Result<Option<u32>, RetainError> {
+        self.fresh().await?;
+        let read = self.range.read(&mut |keys| generations::stored(tenant, keys).map(|it| latest = latest.max(it)));
+        read.map_err(unreadable)?;
+        let generation = latest.saturating_add(1);
+        match reply(self.range.mutate_from_reserve(Command::encode_begin(tenant, generation)).await)? {
+            Reply::Outdated => Ok(None),
+            reply => changed(reply, None).map(|()| Some(generation)),
+        }
+    }
+
+    /// Removes the messages of deleted tenants that a recovery has brought back, and returns these tenants.
+    ///
+    /// # Errors
+    /// When the storage engine fails, or the Raft group refuses the change or does not answer.
+    pub async fn remove_revived(&self) -> Result<Vec<TenantId>, RetainError> {
+        let mut revived = Vec::new();
+        let read = self.range.read(&mut |keys| {
+            revived = self.figures.generations.revived(keys, |tenant| self.usage_of(tenant).topics > 0)?;
+            Ok(())
+        });
+        read.map_err(unreadable)?;
+        for tenant in &revived {
+            reply(self.range.mutate_from_reserve(self.guard(tenant, Command::encode_purge(0))).await)?;
+        }
+        Ok(revived)
     }
 
     /// Returns each tenant that has retained messages, with its usage.
@@ -418,8 +471,9 @@ impl RetainStore {
     /// When the storage engine fails, or `with` returns an error.
     pub fn snapshot(&self, with: &mut dyn FnMut(&RetainedSnapshot<'_>) -> Result<(), KvError>) -> Result<(), KvError> {
         self.range.read(&mut |keys| {
+            let revived = self.figures.generations.revived(keys, |_| true)?.iter().map(schema::tenant_prefix).collect();
             // The stamp may be a little newer than the snapshot, which `RetainedSnapshot::changed_since` considers.
-            with(&RetainedSnapshot { keys, newest_stamp: self.figures.newest_stamp() })
+            with(&RetainedSnapshot { keys, newest_stamp: self.figures.newest_stamp(), revived })
         })
     }
 
@@ -492,6 +546,10 @@ fn changed(reply: Reply, topics_max: Option<u64>) -> Result<(), RetainError> {
         Reply::TooMany => Err(RetainError::TooMany { limit: topics_max.unwrap_or(u64::MAX) }),
         Reply::NotUnderstood | Reply::Purged(_) => Err(not_understood()),
     }
+}
+
+fn unreadable(KvError { doing, cause }: KvError) -> RetainError {
+    RetainError::Unavailable { cause: format!("{doing}: {cause}") }
 }
 
 fn not_understood() -> RetainError {

@@ -1,0 +1,116 @@
+//! Tests of the retained messages of a deleted tenant that a recovery has brought back.
+
+use crate::testing::{live, message, tenant};
+use crate::{RetainConfig, RetainCoproc, RetainFigures, RetainStore};
+use base_kv_api::testing::{MemRange, MemSpace};
+use base_kv_api::{Coproc, RangeClient, RangeId, Visit};
+use base_types::{ManualClock, Message, TopicFilter, WallMs};
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+struct Replica {
+    store: RetainStore,
+    range: MemRange,
+    clock: Arc<ManualClock>,
+}
+
+fn know_deletion(figures: &RetainFigures) {
+    figures.generations.set(Arc::new(HashMap::from([(tenant("t"), 1)])));
+}
+
+impl Replica {
+    fn over(space: MemSpace, now: u64, knows_deletion: bool) -> Self {
+        let (clock, (coproc, figures)) = (Arc::new(ManualClock::new(WallMs(now))), RetainCoproc::new());
+        if knows_deletion {
+            know_deletion(&figures);
+        }
+        let range = MemRange::over(space, coproc, clock.clone()).unwrap();
+        let store = RetainStore::new(Arc::new(range.clone()), figures, clock.clone(), RetainConfig::default());
+        Self { store, range, clock }
+    }
+
+    /// Returns a replica that has lost the deletion of the tenant `t`. Its clock is behind that of the lost nodes.
+    async fn recovered() -> Self {
+        let old = Self::over(MemSpace::default(), 900_000, false);
+        for (name, topic, expires_at) in [("t", "a", Some(1_000_000)), ("t", "b", None), ("tt", "a", None)] {
+            old.retain(name, message(topic, "old", expires_at)).await;
+        }
+        Self::over(old.range.space(), 1_000, true)
+    }
+
+    async fn retain(&self, name: &str, message: Message) {
+        self.store.retain(&tenant(name), Arc::new(message), live(1)).await.unwrap();
+    }
+
+    fn payloads(&self, name: &str) -> Vec<String> {
+        let found = self.store.matches(&tenant(name), &TopicFilter::new("#").unwrap(), None, usize::MAX).unwrap();
+        found.iter().map(|it| String::from_utf8(it.payload.to_vec()).unwrap()).collect()
+    }
+}
+
+#[tokio::test]
+async fn revived_messages_are_hidden_at_once_and_then_removed() {
+    let replica = Replica::recovered().await;
+    assert!(replica.payloads("t").is_empty());
+    let mut saved = Vec::new();
+    let read = replica.store.snapshot(&mut |snapshot| {
+        snapshot.each(&mut |of, _| {
+            saved.push(of);
+            Visit::More
+        })
+    });
+    read.unwrap();
+    assert_eq!(saved, [tenant("tt")]);
+    assert_eq!(replica.store.remove_revived().await, Ok(vec![tenant("t")]));
+    assert_eq!(replica.store.remove_revived().await, Ok(Vec::new()));
+    assert_eq!((replica.store.topic_count(), replica.store.usage_of(&tenant("t")).topics), (1, 0));
+    assert_eq!(replica.payloads("tt"), ["old"]);
+}
+
+#[tokio::test]
+async fn messages_of_the_later_tenant_stay_however_they_are_stored() {
+    for way in ["retain", "publish", "will", "repeat", "restore", "archive"] {
+        let replica = Replica::recovered().await;
+        let (store, id, new) = (replica.store.clone().in_cluster(), tenant("t"), Arc::new(message("a", "new", None)));
+        match way {
+            "retain" => store.retain(&id, new, live(1)).await.unwrap(),
+            "publish" => store.publish(&id, new, live(1)).await.unwrap(),
+            "will" => store.publish_will(&id, new, live(1)).await.unwrap(),
+            "repeat" => store.retain_repeated(&id, &new, WallMs(1)).await.unwrap(),
+            "restore" => assert!(store.import(&id, &new).await.unwrap()),
+            _ => {
+                let archive = Replica::over(MemSpace::default(), 1, false);
+                archive.retain("t", message("a", "new", None)).await;
+                let ((coproc, figures), mut commands) = (RetainCoproc::new(), Vec::new());
+                know_deletion(&figures);
+                let range = RangeId { id: 0, lineage: 1, epoch: 1 };
+                let read = coproc.import(range, &archive.range.space(), &[], &mut |_, command| {
+                    commands.push(command);
+                    Visit::More
+                });
+                read.unwrap();
+                replica.range.mutate(commands.remove(0)).await.unwrap();
+            }
+        }
+        store.remove_revived().await.unwrap();
+        // The old message of the topic would have expired by now.
+        replica.clock.advance(Duration::from_secs(2_000));
+        store.collect_expired().await.unwrap();
+        assert_eq!(replica.payloads("t"), ["new"], "{way}");
+    }
+}
+
+#[tokio::test]
+async fn a_generation_begins_only_without_messages_and_keeps_those_of_a_node_that_does_not_know_it() {
+    let unaware = Replica::over(MemSpace::default(), 1_000, false);
+    unaware.retain("t", message("a", "old", None)).await;
+    assert_eq!(unaware.store.begin_generation(&tenant("t"), 0).await, Ok(None));
+    unaware.retain("t", message("a", "", None)).await;
+    assert_eq!(unaware.store.begin_generation(&tenant("t"), 0).await, Ok(Some(1)));
+    assert_eq!(unaware.store.begin_generation(&tenant("t"), 0).await, Ok(Some(2)));
+    unaware.retain("t", message("b", "new", None)).await;
+    let aware = Replica::over(unaware.range.space(), 1_000, true);
+    aware.retain("t", message("c", "newer", None)).await;
+    assert_eq!(aware.payloads("t"), ["new", "newer"]);
+}
