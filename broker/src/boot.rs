@@ -23,7 +23,6 @@ use crate::cluster::{self, Membership};
 use crate::metadata::{self, Metadata};
 use crate::operators::readiness::{Failure, FailureKind, Ready};
 use crate::operators::{capacity, gauges};
-use crate::services::streams::StreamService;
 use crate::services::streams::declared::Declared;
 pub(crate) use access::{access_config, tls_files};
 use base_cluster::Identity;
@@ -181,12 +180,12 @@ pub(crate) async fn start(
     let parts =
         HttpParts { loaded, node: &node, host, membership: joined, users, ready: &ready, logs: logs.clone(), mqtt };
     let operators = http::serve(sockets.api, sockets.api_tls, parts, &stop, &stop_http);
-    let bridges = operators.bridges();
+    let (bridges, streams) = (operators.bridges(), operators.stream_service());
     let (loaded, cluster) = (loaded.clone(), joined.map(|membership| membership.cluster.clone()));
     let reloader = Reloader { inputs, loaded, access, cluster, certificates, node: Arc::clone(&node), operators, logs };
     base_task::service("changed files", &stop, reloader.run(hangup, stop.clone()));
     Ok(Running {
-        declared: Some(Declared::new(StreamService::new(&node, membership.as_ref()), config)),
+        declared: Some(Declared::new(streams, config)),
         bridges,
         resuming: (!in_cluster).then_some((stores.inbox, stores.events)),
         ready,

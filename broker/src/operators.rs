@@ -188,6 +188,10 @@ impl Nodes {
         Arc::clone(&self.services.bridges)
     }
 
+    pub(crate) fn stream_service(&self) -> services::streams::StreamService {
+        self.services.streams.clone()
+    }
+
     /// Returns the tokens that operators have created for the HTTP interface.
     pub(crate) fn tokens(&self) -> Tokens {
         self.services.tokens.clone()

@@ -89,7 +89,7 @@ impl Services {
         let tenants = TenantSettings::new(parts);
         service("tenant settings", stop, Arc::clone(&tenants).run(stopped()));
         service("census of tenants", stop, census::run(own(), cluster.clone(), stopped()));
-        let streams = StreamService::new(node, membership);
+        let streams = StreamService::new(node, membership).with_tables(&metadata.store);
         service("streams", stop, streams.clone().run(stopped()));
         let restores = shared("backups", backup::NOTES_MAX);
         let bridges = Bridges::new(parts, Arc::clone(&restores));

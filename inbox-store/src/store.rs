@@ -33,7 +33,7 @@ use inbox_api::{
     InboxStats, InboxSummary, InboxView, Insert, InsertOutcome, LeftBehind, Origin, Ownership, SessionVersion,
     SubscriptionPage,
 };
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
@@ -54,6 +54,8 @@ pub struct InboxStore {
     pub(crate) place: Arc<Place>,
     /// Move from the single range to the others; `None` if the store has only one kind.
     pub(crate) split: Option<Split>,
+    /// Present generation of each name whose tenant was deleted, as far as this node knows.
+    pub(crate) generations: parking_lot::Mutex<Arc<HashMap<TenantId, u32>>>,
 }
 
 /// Access of a node to a range of the sessions: the client of the range, and the state of the node's replica.
@@ -95,7 +97,7 @@ impl InboxStore {
     fn new(whole: Ranges, spread: Option<Spread>, division: Option<Division>) -> Arc<Self> {
         let place = Place::new(division);
         let split = Split::start(&whole, spread.as_ref(), &place);
-        Arc::new(Self { whole, spread, place, split })
+        Arc::new(Self { whole, spread, place, split, generations: Default::default() })
     }
 
     /// Starts the service and its timer task on the current tokio runtime. Set the listener afterwards with

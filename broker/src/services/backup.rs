@@ -104,7 +104,7 @@ impl Backups {
             notes,
             turn: Arc::default(),
             exports: Arc::default(),
-            streams: StreamService::new(parts.node, parts.membership),
+            streams: StreamService::new(parts.node, parts.membership).with_tables(&parts.metadata.store),
         }
     }
 
@@ -384,9 +384,14 @@ impl Source {
             if result.is_ok() { Visit::More } else { Visit::Enough }
         };
         retained.each(&mut |tenant, message: Message| add(&Record::Retained { tenant, message: Box::new(message) }))?;
-        let mut add_session = |mut part: Record| match late.follow(&mut part).map(|missing| add(&missing)) {
-            Some(Visit::Enough) => Visit::Enough,
-            _ => add(&part),
+        let mut add_session = |mut part: Record| {
+            if matches!(&part, Record::Stream(piece) if self.node.inbox.streams().is_revived(&piece.stream)) {
+                return Visit::More;
+            }
+            match late.follow(&mut part).map(|missing| add(&missing)) {
+                Some(Visit::Enough) => Visit::Enough,
+                _ => add(&part),
+            }
         };
         sessions.each(self.with_streams, &mut |part| add_session(record(part)))?;
         elsewhere.each(&self.runtime, &mut add_session)?;

@@ -19,6 +19,7 @@ use hermod_data_path::tenants::quotas::Quota;
 use inbox_store::{Catalog, StreamError};
 use management::words::{list, size};
 use management::{AskError, Condition, ask};
+use metadata_store::Store;
 use ring::digest::{SHA256, digest};
 use ring::rand::{SystemRandom, generate};
 use std::sync::Arc;
@@ -26,7 +27,7 @@ use std::time::Duration;
 use stream_api::{Group, Piece, Refusal, Settings, Stage, Stream, StreamId, StreamView, Wanted, check_name};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
-use tracing::{debug, info};
+use tracing::{debug, info, warn};
 
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 const TRIM_EVERY: Duration = Duration::from_millis(500);
@@ -45,6 +46,8 @@ pub(crate) struct StreamService {
     node: Arc<Node>,
     membership: Option<Arc<Membership>>,
     seen_quotas: Arc<SeenQuotas>,
+    /// Tables that record the deletions of tenants.
+    tables: Option<Arc<Store>>,
 }
 
 /// Returns the stream with this name, unless it is deleted.
@@ -68,10 +71,17 @@ pub(super) fn successor(
     settings: Settings,
 ) -> Stream {
     let before = catalog.streams.get(&(tenant.clone(), name.to_owned())).map_or(0, |view| view.stream.revision);
-    Stream { tenant: tenant.clone(), name: name.to_owned(), id, revision: before + 1, stage: Stage::Open, settings }
+    let revision = before.max(Stream::revision_before(catalog.generation(tenant))) + 1;
+    Stream { tenant: tenant.clone(), name: name.to_owned(), id, revision, stage: Stage::Open, settings }
 }
 
-/// Returns a number that follows from a text, for the id of a stream that a repeated request must find again.
+/// Returns the id of a stream that a repeated request must find again. A deleted tenant's stream has another id,
+/// or a recovered range would add the later tenant's messages to it.
+pub(super) fn id_from(number: u64, generation: u32) -> StreamId {
+    StreamId::new(number.wrapping_add(u64::from(generation)))
+}
+
+/// Returns a number that follows from a text, for [`id_from`].
 pub(super) fn number_from(text: &str) -> u64 {
     digest(&SHA256, text.as_bytes()).as_ref().first_chunk().map_or(0, |start| u64::from_le_bytes(*start))
 }
@@ -92,7 +102,24 @@ fn check_count(catalog: &Catalog, tenant: &TenantId) -> Result<(), AskError> {
 
 impl StreamService {
     pub(crate) fn new(node: &Arc<Node>, membership: Option<&Arc<Membership>>) -> Self {
-        Self { node: Arc::clone(node), membership: membership.cloned(), seen_quotas: Arc::default() }
+        Self { node: Arc::clone(node), membership: membership.cloned(), seen_quotas: Arc::default(), tables: None }
+    }
+
+    /// Returns the service for a node on which tenants can be deleted.
+    pub(crate) fn with_tables(self, tables: &Arc<Store>) -> Self {
+        Self { tables: Some(Arc::clone(tables)), ..self }
+    }
+
+    /// Returns the catalog from which a new stream of a tenant follows. The stream would be removed if this node missed
+    /// a deletion of the tenant, and so gave it an earlier generation.
+    pub(super) async fn catalog_for_new(&self, tenant: &TenantId) -> Result<Catalog, AskError> {
+        if let Some(tables) = self.tables.as_ref().filter(|_| *tenant != TenantId::default())
+            && !Box::pin(tables.catch_up()).await
+        {
+            let why = "no stream was created, because the route store has no quorum; `hermod status` shows what to do";
+            return Err(AskError::Failed(why.to_owned()));
+        }
+        self.catalog().await
     }
 
     /// Returns all streams as they are now. A change needs the answer of every range.
@@ -117,7 +144,7 @@ impl StreamService {
     /// Creates a stream, and returns its definition. A repetition with the same settings has no further effect.
     pub(crate) async fn create(&self, tenant: &TenantId, name: &str, wanted: &Wanted) -> Result<Stream, AskError> {
         check_name(name).map_err(refused)?;
-        let (settings, catalog) = (wanted.new_stream().map_err(refused)?, self.catalog().await?);
+        let (settings, catalog) = (wanted.new_stream().map_err(refused)?, self.catalog_for_new(tenant).await?);
         match existing(&catalog, tenant, name) {
             Ok(view) if view.stream.stage == Stage::Restoring => return Err(being_restored(name)),
             Ok(same) if same.stream.settings == settings => {
@@ -291,6 +318,7 @@ impl StreamService {
         if !is_used || !node.inbox.leads() {
             return Ok(());
         }
+        join_all(catalog.revived.iter().map(|stream| self.remove_revived(stream))).await;
         if let Err(error) = streams.complete(&catalog).await {
             debug!(%error, "a range lacks the definition of a stream");
         }
@@ -301,6 +329,21 @@ impl StreamService {
             self.route(stream, &routes).await?;
         }
         self.correct_stray_routes(&catalog, routes).await
+    }
+
+    /// Deletes a stream of a deleted tenant. A range in which a later tenant's stream has the name refuses that.
+    async fn remove_revived(&self, stream: &Stream) {
+        let deleted = Stream { revision: stream.revision + 1, stage: Stage::Deleted, ..stream.clone() };
+        let (tenant, name) = (stream.tenant.as_str(), stream.name.as_str());
+        match self.node.inbox.streams().spread(&deleted).await {
+            Ok(()) | Err(StreamError::Refused(_)) => warn!(
+                tenant,
+                stream = name,
+                "removed the stream {name} of the deleted tenant {tenant:?}, which a recovery or promotion had brought \
+                 back"
+            ),
+            Err(error) => debug!(%error, "a stream of a deleted tenant can't be removed yet; tries again"),
+        }
     }
 
     /// Lets the streams follow a correction of the machines' date.
@@ -347,6 +390,8 @@ impl StreamService {
 fn stray<'a>(catalog: &'a Catalog, route: &Route) -> Option<(u64, Option<&'a Stream>)> {
     let Receiver::Stream(to) = &route.receiver else { return None };
     let stream = catalog.streams.get(&(route.tenant.clone(), to.name.clone())).map(|view| &view.stream);
+    // The stream of a deleted tenant must not get the revision of a later tenant's route.
+    let stream = stream.filter(|it| Stream::revision_before(it.generation().saturating_add(1)) > to.revision);
     let is_behind = |it: &Stream| it.revision < to.revision || (it.revision == to.revision && it.id != to.id);
     stream.is_none_or(is_behind).then_some((to.revision, stream))
 }
@@ -355,8 +400,9 @@ fn stray<'a>(catalog: &'a Catalog, route: &Route) -> Option<(u64, Option<&'a Str
 mod tests {
     use super::*;
     use axum::http::StatusCode;
-    use base_types::{ClientId, TopicFilter};
-    use hermod_data_path::testing::{Cluster, Fate, until};
+    use base_types::{ClientId, QoS, TopicFilter};
+    use hermod_data_path::testing::{Cluster, Fate, clean, publish, until};
+    use mqtt_codec::Version;
     use stream_api::{Start, WorkerId};
 
     fn topics(filter: &str) -> Wanted {
@@ -459,6 +505,63 @@ mod tests {
         service.node.dist.add(service.node.dist.routes_of(&other)).await.unwrap();
         service.tend().await.unwrap();
         assert_eq!(routed(&service), ["old"]);
+    }
+
+    /// Reports that the tenant was deleted, although the ranges still have its streams.
+    fn know_deletion(service: &StreamService) {
+        service.node.inbox.streams().set_generations(Arc::new([(TenantId::default(), 1)].into()));
+    }
+
+    /// Returns the names of the streams that the ranges have, whichever generation they belong to.
+    async fn stored(service: &StreamService) -> Vec<String> {
+        let catalog = service.catalog().await.unwrap();
+        let all = catalog.streams.values().map(|view| &view.stream).chain(&catalog.revived);
+        all.filter(|stream| stream.stage != Stage::Deleted).map(|stream| stream.name.clone()).collect()
+    }
+
+    #[tokio::test]
+    async fn a_revived_stream_is_hidden_at_once_and_then_removed() {
+        let (_cluster, service, Stream { tenant, name, .. }) = begin().await;
+        know_deletion(&service);
+        let streams = service.node.inbox.streams();
+        assert_eq!(streams.find(&tenant, &name).await, Ok(None));
+        assert_eq!(streams.definitions(None).await, Ok(Vec::new()));
+        assert!(existing(&service.catalog().await.unwrap(), &tenant, &name).is_err());
+        let own = service.create(&tenant, "own", &topics("new")).await.unwrap();
+        assert!(!own.exceeds(&own.settings.filters[0]));
+        for _ in 0..2 {
+            service.tend().await.unwrap();
+        }
+        assert_eq!(stored(&service).await, ["own"]);
+        assert_eq!(routed(&service), ["new"]);
+    }
+
+    #[tokio::test]
+    async fn a_revived_stream_neither_wins_its_name_nor_stays_as_a_copy() {
+        let (cluster, service, Stream { tenant, name, .. }) = begin().await;
+        service.change(&tenant, &name, &topics("secret")).await.unwrap();
+        let mut publisher = cluster.connect(0, clean(Version::V5, "publisher")).await;
+        publisher.publish(publish("secret", "old", QoS::AtLeastOnce, 1)).await;
+        assert_eq!(existing(&service.catalog().await.unwrap(), &tenant, &name).unwrap().messages, 1);
+        know_deletion(&service);
+        let revived = service.catalog().await.unwrap().revived;
+        let new = service.create(&tenant, &name, &topics("new")).await.unwrap();
+        // The removal may come late.
+        service.remove_revived(&revived[0]).await;
+        assert_eq!(stored(&service).await, ["orders"]);
+        let catalog = service.catalog().await.unwrap();
+        let view = existing(&catalog, &tenant, &name).unwrap();
+        assert_eq!((&view.stream, view.messages), (&new, 0));
+    }
+
+    #[tokio::test]
+    async fn a_route_of_a_later_tenant_does_not_adopt_a_revived_stream() {
+        let (_cluster, service, old) = begin().await;
+        let settings = topics("new").new_stream().unwrap();
+        let lost = Stream { id: StreamId::new(1), revision: Stream::revision_before(1) + 1, settings, ..old.clone() };
+        service.node.dist.add(service.node.dist.routes_of(&lost)).await.unwrap();
+        service.tend().await.unwrap();
+        assert_eq!(service.node.inbox.streams().definitions(None).await, Ok(vec![old]));
     }
 
     #[test]

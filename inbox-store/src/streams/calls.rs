@@ -12,7 +12,7 @@ use futures_util::StreamExt;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use inbox_api::InboxError;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 use stream_api::{
@@ -46,6 +46,24 @@ pub struct Catalog {
     pub silent: Vec<u64>,
     /// Streams of which a range has an older definition, or none, after an interrupted change or a recovery.
     pub unfinished: Vec<Stream>,
+    /// Streams of deleted tenants that a recovery has brought back. The other fields leave them out.
+    pub revived: Vec<Stream>,
+    /// Present generation of each name whose tenant was deleted.
+    pub generations: Arc<HashMap<TenantId, u32>>,
+}
+
+impl Catalog {
+    /// Returns the generation of a tenant's new streams. It is never below that of its other streams, even if the route
+    /// store has lost the deletion.
+    #[must_use]
+    pub fn generation(&self, tenant: &TenantId) -> u32 {
+        let own = self.streams.values().map(|view| &view.stream).filter(|stream| stream.tenant == *tenant);
+        own.map(Stream::generation).chain(self.generations.get(tenant).copied()).max().unwrap_or(0)
+    }
+}
+
+fn is_revived(generations: &HashMap<TenantId, u32>, stream: &Stream) -> bool {
+    generations.get(&stream.tenant).is_some_and(|present| stream.generation() < *present)
 }
 
 /// Access to the streams in the ranges of an [`InboxStore`].
@@ -117,6 +135,18 @@ impl<'a> Streams<'a> {
         self.ranges().first().is_some_and(|range| range.range.may_write(STREAMS_FORMAT))
     }
 
+    /// Sets the present generation of each name whose tenant was deleted. From then on, this node finds no stream of an
+    /// earlier generation.
+    pub fn set_generations(self, present: Arc<HashMap<TenantId, u32>>) {
+        *self.0.generations.lock() = present;
+    }
+
+    /// Returns whether a stream belongs to a deleted tenant.
+    #[must_use]
+    pub fn is_revived(self, stream: &Stream) -> bool {
+        is_revived(&self.0.generations.lock(), stream)
+    }
+
     /// Returns whether a replica on this node has the definition of a stream, or of a deleted one.
     #[must_use]
     pub fn exist_here(self) -> bool {
@@ -163,14 +193,19 @@ impl<'a> Streams<'a> {
         };
         let (numbers, ranges) = (self.0.numbers(), self.ranges());
         let answers = join_all(ranges.iter().map(|range| timeout(ANSWERS_WITHIN, describe(range)))).await;
-        let (mut catalog, mut named) = (Catalog::default(), BTreeMap::<_, Vec<StreamView>>::new());
+        let mut catalog = Catalog { generations: Arc::clone(&self.0.generations.lock()), ..Catalog::default() };
+        let mut named = BTreeMap::<_, Vec<StreamView>>::new();
         for (number, answer) in numbers.zip(answers) {
             let Ok(Some(views)) = answer else {
                 catalog.silent.push(number);
                 continue;
             };
             for view in views {
-                named.entry((view.stream.tenant.clone(), view.stream.name.clone())).or_default().push(view);
+                if view.stream.stage == Stage::Deleted || !is_revived(&catalog.generations, &view.stream) {
+                    named.entry((view.stream.tenant.clone(), view.stream.name.clone())).or_default().push(view);
+                } else if !catalog.revived.contains(&view.stream) {
+                    catalog.revived.push(view.stream);
+                }
             }
         }
         // During an upgrade from release 0.3.0, the winner of a tie would remove the other stream's messages.
@@ -212,7 +247,7 @@ impl<'a> Streams<'a> {
         let mut found = Err(late());
         while let Some(answer) = answers.next().await {
             let Ok(Ok((all, is_recovered))) = answer else { continue };
-            match all.into_iter().find(|it| it.tenant == *tenant && it.name == name) {
+            match all.into_iter().find(|it| it.tenant == *tenant && it.name == name && !self.is_revived(it)) {
                 // The recovery may have emptied the range.
                 None if is_recovered => found = Ok(None),
                 stream => return Ok(stream.filter(|it| it.stage == Stage::Open)),
@@ -228,7 +263,8 @@ impl<'a> Streams<'a> {
     pub async fn definitions(self, range: Option<u64>) -> Result<Vec<Stream>, InboxError> {
         let asked = self.0.numbers().zip(self.ranges()).filter(|(number, _)| range.is_none_or(|it| it == *number));
         let answers = join_all(asked.filter(|_| self.are_known()).map(|(_, range)| range.definitions())).await;
-        Ok(answers.into_iter().collect::<Result<Vec<_>, _>>()?.concat())
+        let all = answers.into_iter().collect::<Result<Vec<_>, _>>()?;
+        Ok(all.into_iter().flatten().filter(|stream| !self.is_revived(stream)).collect())
     }
 
     /// Creates, changes or deletes a stream, with [`Self::decide`] and [`Self::spread`].

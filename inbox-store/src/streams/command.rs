@@ -88,7 +88,7 @@ pub(crate) enum StreamCommand {
     },
     /// Like [`Self::Define`]. If the range lacks the stream, it also gets these groups of the other ranges. They begin
     /// with its first message, whatever start their workers ask for. Another stream with this name stays as a copy if
-    /// it has messages.
+    /// it has messages and the same generation.
     Complete {
         stream: Stream,
         partitions: Vec<u8>,

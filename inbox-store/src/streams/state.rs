@@ -231,8 +231,8 @@ impl StreamsState {
     }
 
     /// Prepares for a definition that changes which stream has a name. The one that loses the name stays as a copy if
-    /// it has messages, because the definition can come from the other side of a split brain. After this,
-    /// [`Self::define`] finds no other stream with the name or the id.
+    /// it has messages, because the definition can come from the other side of a split brain. That of a deleted
+    /// tenant never stays. After this, [`Self::define`] finds no other stream with the name or the id.
     fn make_way(&mut self, new: &Stream, now: WallMs, space: &mut dyn KvSpace) -> Result<(), Refusal> {
         let has_name = |it: &Stream| (&it.tenant, &it.name) == (&new.tenant, &new.name);
         let all = || self.streams.values().map(|state| &state.stream);
@@ -245,7 +245,9 @@ impl StreamsState {
             return Err(Refusal::Outdated);
         }
         if let Some(id) = rival.map(|it| it.id) {
-            let is_kept = |it: &&mut StreamState| it.stream.stage == Stage::Open && it.oldest().is_some();
+            let is_kept = |it: &&mut StreamState| {
+                it.stream.stage == Stage::Open && it.oldest().is_some() && it.stream.generation() == new.generation()
+            };
             match self.streams.get_mut(&id).filter(is_kept) {
                 Some(state) => state.become_copy(new.revision, now, space),
                 None => self.remove(id, space),

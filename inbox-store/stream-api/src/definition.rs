@@ -13,6 +13,8 @@ const KEEP_SECS_MAX: u64 = 100 * 365 * 86_400;
 const BYTES_MIN: u64 = 1_000_000;
 /// Most bytes that a stream needs for a message besides its topic, payload, properties and publisher.
 const MESSAGE_OVERHEAD: u64 = 64;
+/// Number of the low bits of a revision, which count changes. The others are the [generation](Stream::generation).
+const CHANGE_BITS: u32 = 32;
 
 /// Checks the name of a stream or a group.
 ///
@@ -207,12 +209,26 @@ pub struct Stream {
 }
 
 impl Stream {
+    /// Returns the revision that precedes all those of a generation.
+    #[must_use]
+    pub fn revision_before(generation: u32) -> u64 {
+        u64::from(generation) << CHANGE_BITS
+    }
+
+    /// Returns the generation of the tenant's name in which the stream was created. Each deletion of a tenant begins a
+    /// new one. It is a part of the revision, so any definition of a later tenant wins over those of a deleted one.
+    #[must_use]
+    pub fn generation(&self) -> u32 {
+        (self.revision >> CHANGE_BITS) as u32
+    }
+
     /// Returns whether the stream may have messages that don't match a filter.
     #[must_use]
     pub fn exceeds(&self, filter: &TopicFilter) -> bool {
         let own = &self.settings.filters;
         // A changed stream or a restored copy does not know the filters of its older messages.
-        self.revision != 1 || own.is_empty() || !own.iter().all(|own| filter_covers(filter.as_str(), own.as_str()))
+        let is_changed = self.revision != Self::revision_before(self.generation()) + 1;
+        is_changed || own.is_empty() || !own.iter().all(|own| filter_covers(filter.as_str(), own.as_str()))
     }
 
     /// Returns the receiver in the routes of the stream, as release 0.3.0 stores it.

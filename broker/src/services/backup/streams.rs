@@ -4,7 +4,7 @@
 //! follow from the number of the backup, so a repeated request or restore finds them again.
 
 use super::Backups;
-use crate::services::streams::{existing, number_from, successor};
+use crate::services::streams::{existing, id_from, number_from, successor};
 use base_types::TenantId;
 use futures_util::future::try_join_all;
 use inbox_store::Catalog;
@@ -16,10 +16,13 @@ use tracing::warn;
 /// Ending of the name under which a stream is restored if the cluster has another one with its name.
 const BESIDE: &str = "-restored";
 
-/// Returns the id that a stream with this tenant and name gets from a backup. `is_beside` tells the copy of `t` from a
-/// stream `t-restored` in the backup.
-fn id(backup: &str, Stream { tenant, name, .. }: &Stream, is_beside: bool) -> StreamId {
-    StreamId::new(number_from(&format!("{backup} {is_beside} {name} {}", tenant.as_str())))
+/// Returns the id that a stream with this tenant, generation and name gets from a backup. `is_beside` tells the copy of
+/// `t` from a stream `t-restored` in the backup.
+fn id(backup: &str, stream: &Stream, is_beside: bool) -> StreamId {
+    id_from(
+        number_from(&format!("{backup} {is_beside} {} {}", stream.name, stream.tenant.as_str())),
+        stream.generation(),
+    )
 }
 
 fn name_of_copy(name: &str) -> String {
@@ -75,7 +78,8 @@ impl Backups {
 
     /// Returns the stream that gets the messages of one in the backup, and creates it if necessary.
     async fn target(&self, saved: &Stream, backup: &str, is_whole: bool) -> Result<Stream, AskError> {
-        let catalog = self.streams.catalog().await?;
+        let catalog = self.streams.catalog_for_new(&saved.tenant).await?;
+        let saved = &Stream { revision: Stream::revision_before(catalog.generation(&saved.tenant)), ..saved.clone() };
         // A stream beside another one has no filters, so that new messages are not stored twice.
         let (name, settings) = (name_of_copy(&saved.name), Settings { filters: Vec::new(), ..saved.settings.clone() });
         let candidates = [(saved.clone(), false), (Stream { name, settings, ..saved.clone() }, true)]

@@ -1,15 +1,15 @@
 //! Imports the streams in an archive as copies named `NAME-archived-TAG`, with their offsets and the positions of their
 //! groups. So a repeated import adds nothing.
 
-use super::{StreamService, existing, number_from, successor};
+use super::{StreamService, existing, id_from, number_from, successor};
 use management::AskError;
 use stream_api::{Piece, Settings, Stage, Stream, StreamId};
 
 /// Returns the name and id of the copy of a stream. Each archive has its own, because two of them can have different
 /// messages at the same offset.
-fn copy_of(archive: &str, name: &str, id: StreamId) -> (String, StreamId) {
+fn copy_of(archive: &str, name: &str, id: StreamId, generation: u32) -> (String, StreamId) {
     let number = number_from(&format!("{archive} {}", id.number(0)));
-    (format!("{name:.46}-archived-{:08x}", number >> 32), StreamId::new(number))
+    (format!("{name:.46}-archived-{:08x}", number >> 32), id_from(number, generation))
 }
 
 impl StreamService {
@@ -17,8 +17,8 @@ impl StreamService {
     pub(crate) async fn import_archived(&self, archive: &str, pieces: &[Piece]) -> Result<Vec<String>, AskError> {
         let mut names = Vec::new();
         for pieces in pieces.chunk_by(|a, b| a.stream.id == b.stream.id) {
-            let (archived, catalog) = (&pieces[0].stream, self.catalog().await?);
-            let (name, id) = copy_of(archive, &archived.name, archived.id);
+            let (archived, catalog) = (&pieces[0].stream, self.catalog_for_new(&pieces[0].stream.tenant).await?);
+            let (name, id) = copy_of(archive, &archived.name, archived.id, catalog.generation(&archived.tenant));
             let copy = match existing(&catalog, &archived.tenant, &name).map(|view| &view.stream) {
                 Ok(copy) if copy.id == id => Stream { revision: copy.revision + 1, ..copy.clone() },
                 Ok(_) => {
@@ -58,10 +58,11 @@ mod tests {
 
     #[test]
     fn each_archive_and_stream_has_its_own_copy() {
-        let copy = |archive, id| copy_of(archive, &"n".repeat(64), StreamId::new(id));
+        let copy = |archive, id| copy_of(archive, &"n".repeat(64), StreamId::new(id), 0);
         let (name, id) = copy("a", 1);
         assert!(stream_api::check_name(&name).is_ok(), "{name}");
         assert!([copy("b", 1), copy("a", 2)].iter().all(|other| other.0 != name && other.1 != id));
+        assert_ne!(copy_of("a", "n", StreamId::new(1), 1).1, id, "a later tenant has its own too");
         assert_eq!(copy("a", 1), (name, id));
     }
 }
