@@ -7,7 +7,7 @@ mod backup;
 pub(crate) mod bans;
 pub(crate) mod bridges;
 mod census;
-pub(crate) mod deleted_sessions;
+pub(crate) mod deleted_data;
 pub(crate) mod drain;
 pub(crate) mod editor;
 pub(crate) mod errors;
@@ -85,7 +85,7 @@ impl Services {
         acl::serve(metadata.view(), node);
         let bans = Bans::new(node, metadata.view());
         let tokens = Tokens::new(node, metadata.view(), shared("logins", LOGINS_MAX), own_tokens);
-        deleted_sessions::serve(metadata.view(), node);
+        deleted_data::serve(metadata.view(), node);
         let tenants = TenantSettings::new(parts);
         service("tenant settings", stop, Arc::clone(&tenants).run(stopped()));
         service("census of tenants", stop, census::run(own(), cluster.clone(), stopped()));

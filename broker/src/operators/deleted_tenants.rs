@@ -6,7 +6,7 @@
 
 use super::Nodes;
 use crate::metadata::STORE;
-use crate::services::deleted_sessions::is_record;
+use crate::services::deleted_data::is_record;
 use crate::services::editor::{DELETED, deletion_of};
 use base_kv_api::recovery::Archive;
 use base_types::TenantId;

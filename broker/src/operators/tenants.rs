@@ -1,7 +1,7 @@
 //! Shows the tenants to operators, as a list and as metrics, and deletes the data of one.
 
 use super::{Nodes, ending};
-use crate::services::deleted_sessions;
+use crate::services::deleted_data;
 use crate::services::editor::Editor;
 use crate::services::errors::refused;
 use crate::services::tenants::{begin_deletion, finish_deletion, is_disabled};
@@ -169,6 +169,15 @@ impl Nodes {
         Ok(ended)
     }
 
+    /// Returns the generation of a later tenant with this name, or `None` if a retained message has arrived meanwhile.
+    async fn begin_generation(&self, id: &TenantId) -> Result<Option<u32>, AskError> {
+        if !self.node.retain.has_generations() {
+            return Ok(Some(0));
+        }
+        let latest = self.services.streams.catalog().await?.generation(id);
+        self.node.retain.begin_generation(id, latest).await.map_err(failed)
+    }
+
     pub(super) async fn delete_tenant(&self, editor: &Editor<'_>, name: String) -> Result<DeletedTenant, AskError> {
         let (id, node) = (self.disabled(name)?, &self.node);
         node.inbox.linearize().await.map_err(failed)?;
@@ -186,11 +195,14 @@ impl Nodes {
         let mut streams = 0;
         if !is_unfinished {
             streams = self.delete_streams(&id).await?;
+            let Some(generation) = self.begin_generation(&id).await? else {
+                return Ok(DeletedTenant { sessions: 0, streams, retained_messages: before, is_unfinished: true });
+            };
             self.services.bridges.remove_tenant(editor, &id).await?;
             let what = format!("delete the users of the tenant {:?}", id.as_str());
             let finished = editor.edit(&what, |draft| {
                 is_disabled(draft, &id).then(|| finish_deletion(draft, &id)).ok_or_else(|| was_enabled(&id))?;
-                deleted_sessions::record(draft, &id, &below);
+                deleted_data::record(draft, &id, &below, generation);
                 Ok(())
             });
             finished.await?;

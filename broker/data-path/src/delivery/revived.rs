@@ -3,6 +3,8 @@
 //! Each range numbers its sessions in ascending order. A deletion records how far the ranges had counted when the
 //! tenant had no session left, so a session of that name with a lower number is revived. Restores and imports assign
 //! new numbers. Until it is ended, a revived session can't be resumed, and its will and its jobs reach nobody.
+//!
+//! The retained message store finds revived messages itself, and this task has them removed.
 
 use crate::delivery::node::Node;
 use base_types::{ClientKey, TenantId};
@@ -14,7 +16,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
-use tracing::warn;
+use tracing::{debug, warn};
 
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 /// Number of sessions that are examined together.
@@ -72,11 +74,29 @@ impl Node {
     }
 }
 
-/// Ends the revived sessions in the ranges that this node leads, until `stop`.
+async fn remove_retained(node: &Node) {
+    match node.retain.remove_revived().await {
+        Ok(tenants) => {
+            for tenant in tenants.iter().map(TenantId::as_str) {
+                warn!(
+                    tenant,
+                    "removed retained messages of the deleted tenant {tenant:?} that a recovery or promotion had \
+                     brought back"
+                );
+            }
+        }
+        Err(error) => debug!(%error, "retained messages of a deleted tenant can't be removed yet; tries again"),
+    }
+}
+
+/// Removes the revived sessions and retained messages in the ranges that this node leads, until `stop`.
 pub(crate) async fn run_revived(node: Arc<Node>, stop: CancellationToken) {
     // Ranges that this node has searched since it leads them, and the deletions that it knew then.
     let (mut searched, mut known) = (Vec::new(), node.tenants.deleted.load_full());
     while stop.run_until_cancelled(tokio::time::sleep(CHECK_EVERY)).await.is_some() {
+        if node.retain.leads() && !node.tenants.deleted.load().is_empty() {
+            stop.run_until_cancelled(remove_retained(&node)).await;
+        }
         let (deleted, elsewhere) = (node.tenants.deleted.load_full(), node.inbox.led_elsewhere());
         let mut led = if deleted.is_empty() || !node.inbox.leads() { Vec::new() } else { node.inbox.lineages() };
         led.retain(|range| range.rolled_back_at().is_some() && !elsewhere.contains(&range.id));
@@ -115,9 +135,7 @@ async fn end_all(node: &Node, deleted: &HashMap<TenantId, DeletedBelow>) -> bool
             let tenant = tenant.as_str();
             warn!(
                 tenant,
-                count,
-                "ended sessions of the deleted tenant {tenant:?} that a recovery or promotion had brought back; check \
-                 whether its streams and retained messages have returned too"
+                count, "ended sessions of the deleted tenant {tenant:?} that a recovery or promotion had brought back"
             );
         }
     }

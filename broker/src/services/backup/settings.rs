@@ -3,7 +3,7 @@
 use super::{Backups, balancers};
 use crate::cluster::Membership;
 use crate::metadata::released::{expiry_of, key_of, text_of};
-use crate::services::deleted_sessions;
+use crate::services::deleted_data;
 use crate::services::editor::{Editor, check_login};
 use backup_file::{Head, Record, SettingKind};
 use base_types::TenantId;
@@ -61,7 +61,7 @@ impl<'a> Settings<'a> {
                 if kind == SettingKind::Bridge {
                     let tenant = bridge(&key, &row.value).map(|it| it.session.tenant).unwrap_or_default();
                     bridges.push(record(kind, &Key { tenant, ..key }, row));
-                } else if !deleted_sessions::is_record(&key) {
+                } else if !deleted_data::is_record(&key) {
                     extended.push(record(kind, &key, row));
                 }
                 Ok(())
