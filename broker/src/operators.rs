@@ -209,6 +209,7 @@ impl Nodes {
             question => (Ok(TenantId::default()), question),
         };
         let tenant = &tenant.map_err(refused)?;
+        services::deleted_data::refuse_if_damaged(node, tenant)?;
         answer! { question,
             Connections(search) => clients::connections(node, tenant, me, &search),
             Sessions(search) => clients::sessions(node, tenant, &search),

@@ -23,7 +23,7 @@ use groups::Groups;
 use mqtt_session::Settings;
 use parking_lot::RwLock;
 use quotas::Limits;
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use usage::Meter;
@@ -72,6 +72,8 @@ pub struct Tenants {
     pub groups: ArcSwap<Groups>,
     /// Session numbers that the deletions of tenants have recorded, by tenant and range.
     pub deleted: ArcSwap<HashMap<TenantId, BTreeMap<u64, u64>>>,
+    /// Tenants whose deletion record can't be read. Their data may be that of an earlier tenant with the same name.
+    pub damaged_deletions: ArcSwap<HashSet<TenantId>>,
     shards: usize,
 }
 
@@ -79,8 +81,19 @@ impl Tenants {
     pub(crate) fn new(defaults: Settings, shards: usize) -> Self {
         let defaults = Arc::new(defaults);
         let default = Tenant::new(TenantId::default(), Arc::clone(&defaults), shards);
-        let (others, has_had_others, connected, compete, groups, deleted) = Default::default();
-        Self { default, defaults: defaults.into(), others, has_had_others, connected, compete, groups, deleted, shards }
+        let (others, has_had_others, connected, compete, groups, deleted, damaged_deletions) = Default::default();
+        Self {
+            default,
+            defaults: defaults.into(),
+            others,
+            has_had_others,
+            connected,
+            compete,
+            groups,
+            deleted,
+            damaged_deletions,
+            shards,
+        }
     }
 
     /// Returns the settings of the tenants that have none of their own.
@@ -110,6 +123,11 @@ impl Tenants {
     /// Returns the current settings of a tenant.
     pub fn settings(&self, id: &TenantId) -> Guard<Arc<Settings>> {
         if *id == self.default.id { self.default.settings() } else { self.find(id).settings() }
+    }
+
+    /// Returns whether nobody may read the data of a tenant, because its deletion record is damaged.
+    pub fn has_damaged_deletion(&self, id: &TenantId) -> bool {
+        self.damaged_deletions.load().contains(id)
     }
 
     /// Returns all tenants that are in use, the default one first.

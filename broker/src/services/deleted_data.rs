@@ -3,10 +3,13 @@
 use base_types::TenantId;
 use hermod_data_path::delivery::node::Node;
 use hermod_data_path::delivery::revived::DeletedBelow;
+use management::AskError;
+use management::words::shell;
 use metadata_store::{Draft, Key, Scope, Table, View};
 use serde::{Deserialize, Serialize};
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
+use tracing::{error, warn};
 
 /// Name of a tenant's row in [`Table::Deletions`] whose value is a [`Record`].
 const NAME: &str = "data";
@@ -24,15 +27,26 @@ pub(crate) fn is_record(key: &Key) -> bool {
     key.table == Table::Deletions && key.name == NAME
 }
 
-fn read(value: &str) -> Record {
-    serde_json::from_str(value).unwrap_or_default()
+/// Refuses a request for a tenant whose record is damaged, because its data may be that of the deleted one (P8).
+pub(crate) fn refuse_if_damaged(node: &Node, tenant: &TenantId) -> Result<(), AskError> {
+    if !node.tenants.has_damaged_deletion(tenant) {
+        return Ok(());
+    }
+    let name = tenant.as_str();
+    Err(AskError::conflict(format!("the deletion record of the tenant {name:?} is damaged; the log says what to do")))
 }
 
 /// Records that a tenant has no session below these numbers, and no other data before this generation. The numbers of
-/// its earlier deletions stay true.
+/// its earlier deletions stay true. Only this replaces a damaged record, because the tenant has no data left now.
 pub(crate) fn record(draft: &mut Draft<'_>, tenant: &TenantId, below: &DeletedBelow, generation: u32) {
     let key = Key::new(Table::Deletions, tenant, NAME);
-    let mut all = draft.get(&key).map(|row| read(&row.value)).unwrap_or_default();
+    let mut all = draft.get(&key).map_or_else(Record::default, |row| {
+        serde_json::from_str(&row.value).unwrap_or_else(|_| {
+            let (tenant, value) = (tenant.as_str(), &row.value);
+            warn!(tenant, "deleting the tenant {tenant:?} replaces its damaged deletion record, which was {value:?}");
+            Record::default()
+        })
+    });
     for (range, number) in below {
         let known = all.sessions.entry(*range).or_default();
         *known = (*known).max(*number);
@@ -41,18 +55,40 @@ pub(crate) fn record(draft: &mut Draft<'_>, tenant: &TenantId, below: &DeletedBe
     draft.put(key, serde_json::to_string(&all).unwrap_or_default(), None);
 }
 
-/// Puts the records of all tenants into force.
+/// Puts the records of all tenants into force. A damaged one locks its tenant, and removes nothing.
 fn apply(node: &Node, records: impl Iterator<Item = (TenantId, String)>) {
-    let (mut sessions, mut generations) = (HashMap::new(), HashMap::new());
+    let (mut sessions, mut generations, mut damaged) = (HashMap::new(), HashMap::new(), HashSet::new());
     for (tenant, value) in records {
-        let record = read(&value);
-        generations.extend((record.generation > 0).then(|| (tenant.clone(), record.generation)));
-        sessions.insert(tenant, record.sessions);
+        match serde_json::from_str::<Record>(&value) {
+            Ok(record) => {
+                generations.extend((record.generation > 0).then(|| (tenant.clone(), record.generation)));
+                sessions.insert(tenant, record.sessions);
+            }
+            Err(error) => {
+                let (name, quoted) = (tenant.as_str(), shell(tenant.as_str()));
+                error!(
+                    tenant = name,
+                    "the deletion record of the tenant {name:?} is damaged ({error}), so this node refuses its clients \
+                     and API requests, and keeps its data. If other nodes don't log this, replace this node. Otherwise \
+                     back the tenant up, run `hermod tenant delete {quoted}`, and restore it. After a lossy recovery, \
+                     check the restored data for that of the earlier tenant with this name"
+                );
+                damaged.insert(tenant);
+            }
+        }
     }
+    // A tenant stays locked whenever its numbers are not in force.
+    let is_any_damaged = !damaged.is_empty();
+    let before = node.tenants.damaged_deletions.load_full();
+    node.tenants.damaged_deletions.store(Arc::new(before.union(&damaged).cloned().collect()));
     let generations = Arc::new(generations);
     node.retain.set_generations(Arc::clone(&generations));
     node.inbox.streams().set_generations(generations);
     node.tenants.deleted.store(Arc::new(sessions));
+    node.tenants.damaged_deletions.store(Arc::new(damaged));
+    if is_any_damaged {
+        node.recheck_access();
+    }
 }
 
 /// Keeps the records in force on this node. Call it before the settings are watched, which enable a tenant again.
@@ -73,8 +109,8 @@ mod tests {
     use super::*;
     use crate::services::streams::StreamService;
     use base_types::{QoS, TopicFilter};
-    use hermod_data_path::testing::{Cluster, clean, publish, until};
-    use mqtt_codec::{Publish, Version};
+    use hermod_data_path::testing::{Cluster, Device, clean, publish, until};
+    use mqtt_codec::{Packet, Publish, ReasonCode, Version};
     use stream_api::Wanted;
 
     /// Returns a node on which the default tenant has a retained message and the stream `orders`.
@@ -107,5 +143,22 @@ mod tests {
         apply_one(node, r#"{"sessions":{"0":1},"generation":1}"#);
         assert_eq!(readable(node).await, (0, 0));
         until("the retained message is removed", || node.retain.topic_count() == 0).await;
+    }
+
+    #[tokio::test]
+    async fn a_damaged_record_locks_its_tenant_and_removes_nothing() {
+        let cluster = with_data().await;
+        let node = &cluster.members[0].node;
+        for damaged in ["", "{}", r#"{"sessions":{"0":1},"generation":-1}"#] {
+            apply_one(node, damaged);
+            assert!(refuse_if_damaged(node, &TenantId::default()).is_err(), "{damaged}");
+            assert!(refuse_if_damaged(node, &TenantId::new("other").unwrap()).is_ok());
+        }
+        let mut device = Device::begin(cluster.members[0].at, clean(Version::V5, "device")).await;
+        let Some(Packet::ConnAck(ack)) = device.answer().await else { panic!("no CONNACK") };
+        assert_eq!(ack.reason_code, ReasonCode::ServerUnavailable);
+        apply_one(node, r#"{"sessions":{},"generation":0}"#);
+        assert!(refuse_if_damaged(node, &TenantId::default()).is_ok());
+        assert_eq!(readable(node).await, (1, 1));
     }
 }

@@ -6,6 +6,7 @@ pub(crate) mod declared;
 mod quotas;
 
 use self::quotas::SeenQuotas;
+use super::deleted_data::refuse_if_damaged;
 use super::errors::{not_changed, not_completed, pending, refused};
 use super::peers;
 use crate::cluster::Membership;
@@ -119,6 +120,7 @@ impl StreamService {
             let why = "no stream was created, because the route store has no quorum; `hermod status` shows what to do";
             return Err(AskError::Failed(why.to_owned()));
         }
+        refuse_if_damaged(&self.node, tenant)?;
         self.catalog().await
     }
 

@@ -162,6 +162,9 @@ async fn publish_will(
         node.metrics.node().dropped.inc(counters::TENANT_DISABLED);
         return delete().await;
     }
+    if node.tenants.has_damaged_deletion(&inbox.tenant) {
+        return Err(InboxError::Unavailable { cause: "the deletion record of the tenant is damaged".to_owned() });
+    }
     if !node.may_publish_will(inbox, will) {
         node.metrics.node().denied.inc(counters::denied_publish(will.message.retain));
         node.metrics.node().dropped.inc(counters::WILL_NOT_AUTHORIZED);

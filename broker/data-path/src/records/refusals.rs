@@ -52,6 +52,8 @@ pub(crate) enum Reason {
     Quota { setting: &'static str, text: &'static str },
     /// The clients of the tenant may not connect.
     TenantDisabled,
+    /// The record of an earlier deletion of the client's tenant can't be read.
+    DamagedDeletion,
     /// Other nodes serve the tenant of the client.
     OtherGroup,
     /// The session of the client id belongs to another user.
@@ -93,6 +95,7 @@ impl Reason {
             }
             Self::Quota { text, .. } => text,
             Self::TenantDisabled => "the tenant of the client is disabled",
+            Self::DamagedDeletion => "the deletion record of the client's tenant is damaged",
             Self::OtherGroup => "the tenant of the client has another group of nodes than this node",
             Self::OtherUser => "the session of this client id belongs to another user",
         }
@@ -121,6 +124,7 @@ impl Reason {
             | Self::OtherIdentity
             | Self::Condition(_)
             | Self::IdOfBridge
+            | Self::DamagedDeletion
             | Self::Banned(_) => None,
         }
     }

@@ -133,7 +133,11 @@ impl Shard {
         for conn in self.connections() {
             let reason = self.reason_to_leave(&mut conn.borrow_mut());
             match reason {
-                Some(reason) => self.dispatch_to(&conn, Event::Disconnect { reason, will: WillFate::Discard }),
+                Some(reason) => {
+                    let keeps_access = conn.borrow().report.refusal == Some(Reason::DamagedDeletion);
+                    let will = if keeps_access { WillFate::Publish } else { WillFate::Discard };
+                    self.dispatch_to(&conn, Event::Disconnect { reason, will });
+                }
                 None => {
                     self.update_settings(&conn, &mut settings);
                     self.end_pause(&mut conn.borrow_mut());
@@ -190,6 +194,13 @@ impl Shard {
         if conn.is_open() && conn.identity.principal.is_some() && !conn.identity.tenant.settings().enabled {
             conn.report.refusal = Some(Reason::TenantDisabled);
             return Some(ReasonCode::NotAuthorized);
+        }
+        if conn.is_open()
+            && conn.identity.principal.is_some()
+            && self.node.tenants.has_damaged_deletion(&conn.identity.tenant.id)
+        {
+            conn.report.refusal = Some(Reason::DamagedDeletion);
+            return Some(ReasonCode::ServerBusy);
         }
         // A client that is still waiting for its session has passed the check at CONNECT already.
         if !(conn.session.is_connected() || conn.is_open() && conn.identity.is_claimed) {

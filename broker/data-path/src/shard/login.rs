@@ -339,6 +339,10 @@ impl Shard {
                 conn.report.refusal = Some(Reason::TenantDisabled);
                 return Err(ReasonCode::NotAuthorized);
             }
+            if self.node.tenants.has_damaged_deletion(&tenant) {
+                conn.report.refusal = Some(Reason::DamagedDeletion);
+                return Err(ReasonCode::ServerUnavailable);
+            }
             let (groups, group) = (self.node.tenants.groups.load(), &conn.session.settings().node_group);
             let blocking = self.node.conditions.blocking(Activity::Serve);
             if (blocking.is_some() || groups.own != *group) && conn.identity.bridge.is_none() {
