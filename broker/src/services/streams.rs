@@ -335,6 +335,10 @@ impl StreamService {
 
     /// Deletes a stream of a deleted tenant. A range in which a later tenant's stream has the name refuses that.
     async fn remove_revived(&self, stream: &Stream) {
+        // A node that joins another cluster must not apply the deletions of its former one.
+        if !self.node.refresh_access() || !self.node.inbox.streams().is_revived(stream) {
+            return;
+        }
         let deleted = Stream { revision: stream.revision + 1, stage: Stage::Deleted, ..stream.clone() };
         let (tenant, name) = (stream.tenant.as_str(), stream.name.as_str());
         match self.node.inbox.streams().spread(&deleted).await {
@@ -368,6 +372,10 @@ impl StreamService {
         }
         // A recovery that is about to be undone lacks the streams of the majority, and a confirmation waits for that.
         self.node.confirm_routes().await.map_err(|error| AskError::Failed(error.to_string()))?;
+        // Outdated deletions of tenants would hide streams that exist.
+        if !self.node.refresh_access() {
+            return Ok(());
+        }
         // A stream is defined before it gets routes, so a fresh catalog has it if it exists.
         let fresh = self.catalog().await?;
         for route in routes {
@@ -554,6 +562,16 @@ mod tests {
         let catalog = service.catalog().await.unwrap();
         let view = existing(&catalog, &tenant, &name).unwrap();
         assert_eq!((&view.stream, view.messages), (&new, 0));
+    }
+
+    #[tokio::test]
+    async fn a_node_that_can_not_read_the_deletions_removes_no_stream() {
+        let (_cluster, service, _) = begin().await;
+        service.node.refresh_access_with(|| false);
+        know_deletion(&service);
+        service.tend().await.unwrap();
+        assert_eq!(stored(&service).await, ["orders"]);
+        assert_eq!(routed(&service), ["old"]);
     }
 
     #[tokio::test]

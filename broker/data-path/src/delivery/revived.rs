@@ -94,7 +94,8 @@ pub(crate) async fn run_revived(node: Arc<Node>, stop: CancellationToken) {
     // Ranges that this node has searched since it leads them, and the deletions that it knew then.
     let (mut searched, mut known) = (Vec::new(), node.tenants.deleted.load_full());
     while stop.run_until_cancelled(tokio::time::sleep(CHECK_EVERY)).await.is_some() {
-        if node.retain.leads() && !node.tenants.deleted.load().is_empty() {
+        // A node that joins another cluster must not apply the deletions of its former one.
+        if node.retain.leads() && !node.tenants.deleted.load().is_empty() && node.refresh_access() {
             stop.run_until_cancelled(remove_retained(&node)).await;
         }
         let (deleted, elsewhere) = (node.tenants.deleted.load_full(), node.inbox.led_elsewhere());
