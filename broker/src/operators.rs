@@ -30,7 +30,7 @@ mod subscriptions;
 mod tenants;
 mod users;
 
-use crate::cluster::{Membership, Status};
+use crate::cluster::{Membership, Status, wait_for_log_format};
 use crate::metadata::{Metadata, losses};
 use crate::services::editor::Editor;
 use crate::services::errors::refused;
@@ -210,6 +210,9 @@ impl Nodes {
         };
         let tenant = &tenant.map_err(refused)?;
         services::deleted_data::refuse_if_damaged(node, tenant)?;
+        if let Some(status) = self.status.as_deref().filter(|_| depends_on_log_format(&question)) {
+            wait_for_log_format(status).await;
+        }
         answer! { question,
             Connections(search) => clients::connections(node, tenant, me, &search),
             Sessions(search) => clients::sessions(node, tenant, &search),
@@ -339,6 +342,18 @@ impl Nodes {
             CheckAcl(query) => self.check_acl(&query)?,
         }
     }
+}
+
+/// Returns whether a request can be the first use of a feature that an older format of the Raft log lacks.
+fn depends_on_log_format(question: &Question) -> bool {
+    matches!(
+        question,
+        Question::CreateStream(_)
+            | Question::SetBridge { .. }
+            | Question::SetAcl(_)
+            | Question::SwitchRegion { .. }
+            | Question::BeginRestore(_)
+    )
 }
 
 fn read_text(path: &Path) -> Result<String, String> {

@@ -19,13 +19,16 @@ use base_types::NodeId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
 /// Time after which the Raft log formats of the nodes are compared again even if gossip reports no change, because a
 /// range may have got new members.
 const LOOK_AGAIN: Duration = Duration::from_secs(1);
+/// Maximum time for which an operator's request waits for the switch, and the time between its checks.
+const SWITCH_WAIT: Duration = Duration::from_secs(5);
+const SWITCH_POLL: Duration = Duration::from_millis(100);
 
 /// Returns the Raft log formats that a node has reported by gossip; the oldest format if it has reported none.
 pub(super) fn published(facts: &Facts, node: NodeId) -> LogFormats {
@@ -103,6 +106,26 @@ pub(super) async fn run(status: Arc<Status>, stop: CancellationToken) {
             _ = facts.changed(), if !is_done => {}
             () = sleep(LOOK_AGAIN) => {}
         }
+    }
+}
+
+/// Waits up to [`SWITCH_WAIT`] until this node writes the newest format. Returns at once if a node may run an older
+/// release. The last node of a rolling upgrade can be ready before the switch.
+pub(crate) async fn wait_for_newest(status: &Status) {
+    let others = || {
+        let (members, facts) = (status.cluster.members().borrow().clone(), status.cluster.facts().borrow().clone());
+        readers(status, &members, &facts).0.into_values().collect()
+    };
+    wait_for_switch(|| status.host.log_format().writes(), others).await;
+}
+
+async fn wait_for_switch(writes: impl Fn() -> u32, others: impl Fn() -> Vec<LogFormats>) {
+    let until = Instant::now() + SWITCH_WAIT;
+    while writes() < NEWEST_LOG_FORMAT
+        && others().iter().all(|other| other.reads >= NEWEST_LOG_FORMAT)
+        && Instant::now() < until
+    {
+        sleep(SWITCH_POLL).await;
     }
 }
 
@@ -258,6 +281,26 @@ mod tests {
         assert_eq!(next(late, &[writer, LogFormats::default()], 2), Some(Step::Write(2)));
         // This release can't read format 3, so nodes that write it give this node no replica.
         assert_eq!(next(LogFormats { writes: 2, ..late }, &[LogFormats { reads: 3, sealed: 3, writes: 3 }], 3), None);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_request_waits_for_the_switch_only_while_all_nodes_read_the_newest_format() {
+        let before = NEWEST_LOG_FORMAT - 1;
+        let old = LogFormats { reads: before, sealed: before, writes: before };
+        let new = LogFormats { reads: NEWEST_LOG_FORMAT, ..old };
+        let (at_once, soon, never) = (Duration::ZERO, Duration::from_secs(2), Duration::MAX);
+        for (others, switch, waited) in [
+            ([new, new], at_once, at_once),
+            ([new, new], soon, soon),
+            ([new, new], never, SWITCH_WAIT),
+            ([new, old], never, at_once),
+            ([new, LogFormats::default()], never, at_once),
+        ] {
+            let start = Instant::now();
+            let writes = || if start.elapsed() < switch { before } else { NEWEST_LOG_FORMAT };
+            wait_for_switch(writes, || others.to_vec()).await;
+            assert_eq!(start.elapsed().as_secs(), waited.as_secs(), "{others:?}, {switch:?}");
+        }
     }
 
     proptest! {
