@@ -3,8 +3,9 @@
 use super::openapi::{DELETE, Done, GET, NoQuery, PUT, Route};
 use super::{Management, Role};
 use crate::clients::end_sessions;
-use crate::cluster::ask_all;
+use crate::cluster::{Answers, ask_all};
 use crate::model::{Bridge, BridgeEdit, Changed};
+use crate::words::list;
 use crate::{Problem, ask};
 use base_types::{ClientId, TenantId};
 use schemars::JsonSchema;
@@ -76,7 +77,7 @@ struct OneBridge {
 impl Management {
     /// Returns each bridge as the node that runs it describes it, in the order of their names.
     pub(crate) async fn bridges(&self) -> Vec<Bridge> {
-        let answers = ask_all(&*self.cluster, &ask::Bridges).await.all;
+        let Answers { all: answers, missing } = ask_all(&*self.cluster, &ask::Bridges).await;
         let mut all: Vec<Bridge> = answers.into_iter().flat_map(|(_, bridges)| bridges).collect();
         all.sort_by_key(|bridge| {
             (bridge.name.clone(), bridge.tenant.clone(), bridge.node.is_none(), bridge.is_orphan())
@@ -89,6 +90,13 @@ impl Management {
             }
             is_same
         });
+        if !missing.is_empty() {
+            let silent = list(&missing.into_iter().map(|it| it.what).collect::<Vec<_>>());
+            for bridge in all.iter_mut().filter(|it| it.node.is_none() && !it.is_orphan()) {
+                let otherwise = bridge.state();
+                bridge.fault = Some(format!("{silent} did not respond, and may run it; if not: {otherwise}"));
+            }
+        }
         // A name stands for the bridge, and not for a queue that is left in another tenant.
         all.sort_by_key(|bridge| (bridge.name.clone(), bridge.is_orphan()));
         for same in all.chunk_by_mut(|one, other| one.name == other.name).filter(|same| same.len() > 1) {
@@ -101,5 +109,47 @@ impl Management {
             }
         }
         all
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{AskError, Cluster, NodeName, Question};
+    use async_trait::async_trait;
+    use serde_json::{Value, json};
+    use std::sync::Arc;
+
+    /// Cluster of these nodes, of which only the node `one` responds.
+    struct Nodes(&'static [&'static str]);
+
+    #[async_trait]
+    impl Cluster for Nodes {
+        fn nodes(&self) -> Vec<NodeName> {
+            self.0.iter().map(|&name| NodeName { id: name.into(), name: name.into(), address: name.into() }).collect()
+        }
+
+        async fn ask(&self, node: &NodeName, _: Question) -> Result<Value, AskError> {
+            if node.name != "one" {
+                return Err(AskError::Away("the connection is closed".into()));
+            }
+            Ok(json!([
+                { "name": "a", "remote": ["mqtt://center"], "node": "one" },
+                { "name": "b", "remote": ["mqtt://center"], "fault": "no node runs it" },
+                { "name": "c", "fault": "no longer configured" },
+            ]))
+        }
+    }
+
+    async fn states(nodes: &'static [&'static str]) -> Vec<String> {
+        let management = Management::new(Arc::new(Nodes(nodes)), Arc::default());
+        management.bridges().await.iter().map(Bridge::state).collect()
+    }
+
+    #[tokio::test]
+    async fn a_bridge_that_may_run_on_a_silent_node_names_that_node() {
+        assert_eq!(states(&["one"]).await, ["connected", "no node runs it", "no longer configured"]);
+        let unknown = "node two did not respond, and may run it; if not: no node runs it";
+        assert_eq!(states(&["one", "two"]).await, ["connected", unknown, "no longer configured"]);
     }
 }
