@@ -102,7 +102,7 @@ impl Losses {
 /// Looks for queues that will soon be full, until `stop`. With many sessions it looks less often, so that it needs at
 /// most a hundredth of the time.
 pub(super) async fn watch_queues(node: Arc<Node>, stop: CancellationToken) {
-    let mut pause = WATCH_EVERY;
+    let (mut pause, mut previous) = (WATCH_EVERY, Duration::ZERO);
     while stop.run_until_cancelled(tokio::time::sleep(pause)).await.is_some() {
         let (began, queues) = (Instant::now(), node.inbox.queues(WATCHED).await);
         let stats = node.inbox.stats();
@@ -113,8 +113,15 @@ pub(super) async fn watch_queues(node: Arc<Node>, stop: CancellationToken) {
             &node.events,
             node.calendar.wall(),
         );
-        pause = (100 * began.elapsed()).clamp(WATCH_EVERY, LOG_EVERY);
+        let took = began.elapsed();
+        (pause, previous) = (pause_after(previous, took), took);
     }
+}
+
+/// Returns the pause after two searches that took these times. The faster one counts, because a stall of the node may
+/// have prolonged the other.
+fn pause_after(previous: Duration, last: Duration) -> Duration {
+    (100 * previous.min(last)).clamp(WATCH_EVERY, LOG_EVERY)
 }
 
 /// Returns whether a client loses messages because its queue is full while no node has a connection to it.
@@ -195,6 +202,14 @@ mod tests {
         assert_eq!(lines, [(0, "queue_full", 2), (60, "queue_full", 12), (120, "queue_full", 12)]);
         assert_eq!(losses.take_due(start + Duration::from_secs(180)), []);
         assert!(losses.logged.is_empty(), "a client without further losses is forgotten");
+    }
+
+    #[test]
+    fn only_repeated_slow_searches_delay_the_next_one() {
+        let [fast, slow, stalled] = [1, 100, 600].map(Duration::from_millis);
+        assert_eq!([pause_after(fast, stalled), pause_after(stalled, fast)], [WATCH_EVERY; 2]);
+        assert_eq!(pause_after(slow, stalled), Duration::from_secs(10));
+        assert_eq!(pause_after(stalled, 2 * stalled), LOG_EVERY);
     }
 
     #[test]
