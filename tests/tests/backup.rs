@@ -1,6 +1,5 @@
 //! Tests of `hermod backup` and `hermod restore` with running nodes.
 
-use crate::eight_ranges::{replicas, until_replicated};
 use backup_file::{Block, Reader, Record, SettingKind, records};
 use hermod_tests::lab::{Cluster, ClusterSetup, Net};
 use hermod_tests::released::{self, KINDS};
@@ -163,7 +162,7 @@ fn a_cluster_that_is_backed_up_under_load_is_restored_into_one_and_three_nodes()
     let mut listener = persistent(cluster.mqtt(2), "listener")?;
     listener.subscribe("numbers/+", 1)?;
     // The other nodes may use their old routes for another 50 ms.
-    until_replicated(&cluster)?;
+    cluster.wait_replicated(LIMIT)?;
     let load = Load::default();
     let facts = thread::scope(|scope| -> io::Result<Facts> {
         let load = &load;
@@ -641,7 +640,7 @@ fn a_survivor_is_backed_up_without_quorum_also_after_a_restart() -> io::Result<(
     for name in ["kept", "revoked"] {
         assert_eq!(cluster.run(0, &["token", "add", name, "--role", "view"])?.0, Some(0));
     }
-    until_replicated(&cluster)?;
+    cluster.wait_replicated(LIMIT)?;
     cluster.kill(1)?;
     cluster.kill(2)?;
     assert!(cluster.run(0, &["token", "remove", "revoked"])?.1.contains("not committed"));
@@ -678,8 +677,8 @@ fn a_backup_without_quorum_reads_all_survivors_and_names_the_ranges_that_it_lack
     let mut cluster = Cluster::start(&net, ClusterSetup::of(5)?.in_eight_ranges(), scratch.path(), LIMIT)?;
     wait_until("each node has its share of the sessions", LIMIT, || Ok(cluster.shares_sessions()))?;
     fill_meters(&cluster)?;
-    until_replicated(&cluster)?;
-    let placed = replicas(&cluster)?;
+    cluster.wait_replicated(LIMIT)?;
+    let placed = cluster.replicas(LIMIT)?;
     let has = |node: usize, range: u64| placed[node].iter().any(|it| it.id.starts_with(&format!("{range}@")));
     let (lost, left): (Vec<usize>, Vec<usize>) = (0..5).partition(|node| has(*node, 8));
     lost.iter().try_for_each(|node| cluster.kill(*node))?;

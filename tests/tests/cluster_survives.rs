@@ -1,7 +1,6 @@
 //! Tests that a cluster loses and reverts nothing that it acknowledged when a node dies or hangs. `make lab` runs
 //! longer tests, with many other faults.
 
-use crate::eight_ranges::replicas;
 use hermod_tests::lab::{ClientStates, Cluster, ClusterSetup, Load, Net};
 use hermod_tests::wire::{self, Connect, Level, Publish};
 use hermod_tests::{Client, wait_until};
@@ -41,7 +40,7 @@ fn clients_of_a_node_that_stores_no_sessions_lose_nothing_when_a_leader_is_kille
     let (net, scratch) = (Net::loopback(4), TempDir::new()?);
     let setup = ClusterSetup { voters: 3, few_store_sessions: true, ..ClusterSetup::of(4)? };
     let mut cluster = Cluster::start(&net, setup, scratch.path(), LIMIT)?;
-    let remote_node = replicas(&cluster)?.iter().position(|ranges| ranges.iter().all(|it| it.store != "inbox"));
+    let remote_node = cluster.replicas(LIMIT)?.iter().position(|ranges| ranges.iter().all(|it| it.store != "inbox"));
     let remote_node = remote_node.ok_or_else(|| io::Error::other("each node stores the sessions"))?;
     let mut load = Load::start(vec![cluster.mqtt(remote_node)], ClientStates::LIGHT, 1, 1, LIMIT)?;
     load.play(Duration::from_secs(2))?;

@@ -1,7 +1,7 @@
 //! Tests of clusters whose sessions are in eight ranges. With a debug build, such a cluster needs two processors. So
 //! `.config/nextest.toml` runs few other tests beside them.
 
-use hermod_tests::lab::{ClientStates, Cluster, ClusterSetup, Load, Net, Range};
+use hermod_tests::lab::{ClientStates, Cluster, ClusterSetup, Load, Net};
 use hermod_tests::wire::{Connect, Level};
 use hermod_tests::{Client, Node, NodeSetup, released, wait_until};
 use inbox_store::Division;
@@ -10,24 +10,6 @@ use std::{fs, io};
 use tempfile::TempDir;
 
 const LIMIT: Duration = Duration::from_secs(300);
-
-/// Returns the replicas of each node. All nodes must run, but may be too busy to respond at the first attempt.
-pub(crate) fn replicas(cluster: &Cluster<'_>) -> io::Result<Vec<Vec<Range>>> {
-    let mut all = Vec::new();
-    wait_until("each node lists its replicas", LIMIT, || {
-        all.extend((all.len()..cluster.len()).map_while(|node| cluster.ranges(node).ok()));
-        Ok(all.len() == cluster.len())
-    })?;
-    Ok(all)
-}
-
-/// Waits until each replica has applied all acknowledged writes. An acknowledgment needs only a quorum.
-pub(crate) fn until_replicated(cluster: &Cluster<'_>) -> io::Result<()> {
-    let before = replicas(cluster)?.concat();
-    let lags =
-        |now: &Range| before.iter().any(|it| it.store == now.store && it.id == now.id && it.applied > now.applied);
-    wait_until("no replica lags", LIMIT, || Ok(!replicas(cluster)?.iter().flatten().any(lags)))
-}
 
 /// Each of four nodes has the sessions in some of eight ranges, and serves the clients of all.
 #[test]
@@ -62,7 +44,7 @@ fn a_range_without_any_replica_goes_on_empty_after_a_confirmation() -> io::Resul
     let setup = ClusterSetup::of(5)?.in_eight_ranges();
     let mut cluster = Cluster::start(&net, setup, scratch.path(), LIMIT)?;
     wait_until("each node has its share of the sessions", LIMIT, || Ok(cluster.shares_sessions()))?;
-    let placed = replicas(&cluster)?;
+    let placed = cluster.replicas(LIMIT)?;
     let has_range = |node: &usize| placed[*node].iter().any(|it| it.id.starts_with("8@"));
     let (lost, left): (Vec<usize>, Vec<usize>) = (0..5).partition(has_range);
     // The ids of these clients belong to all eight ranges.
@@ -74,7 +56,7 @@ fn a_range_without_any_replica_goes_on_empty_after_a_confirmation() -> io::Resul
     }
     let mut control = Client::connect(cluster.mqtt(0), &Connect::clean(Level::V5, "control"))?;
     assert_eq!(control.publish("orders", "waiting", 1, false)?, 0);
-    until_replicated(&cluster)?;
+    cluster.wait_replicated(LIMIT)?;
     lost.iter().try_for_each(|node| cluster.kill(*node))?;
 
     wait_until("the command asks before it gives up sessions", LIMIT, || {

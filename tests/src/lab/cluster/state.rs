@@ -89,6 +89,30 @@ impl Cluster<'_> {
         Ok(parse_ranges(&self.look(node, "/metrics")?.1))
     }
 
+    /// Returns the replicas of each node. All nodes must run, but may be too busy to respond at the first attempt.
+    ///
+    /// # Errors
+    /// A node does not respond within `limit`.
+    pub fn replicas(&self, limit: Duration) -> io::Result<Vec<Vec<Range>>> {
+        let mut all = Vec::new();
+        wait_until("each node lists its replicas", limit, || {
+            all.extend((all.len()..self.len()).map_while(|node| self.ranges(node).ok()));
+            Ok(all.len() == self.len())
+        })?;
+        Ok(all)
+    }
+
+    /// Waits until each replica has applied all acknowledged writes. An acknowledgment needs only a quorum.
+    ///
+    /// # Errors
+    /// A node does not respond, or a replica still lags, after `limit`.
+    pub fn wait_replicated(&self, limit: Duration) -> io::Result<()> {
+        let before = self.replicas(limit)?.concat();
+        let lags =
+            |now: &Range| before.iter().any(|it| it.store == now.store && it.id == now.id && it.applied > now.applied);
+        wait_until("no replica lags", limit, || Ok(!self.replicas(limit)?.iter().flatten().any(lags)))
+    }
+
     /// Returns whether a node has a replica of the persistent sessions.
     #[must_use]
     pub fn stores_sessions(&self, node: usize) -> bool {
