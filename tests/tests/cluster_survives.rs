@@ -28,9 +28,9 @@ fn nothing_acknowledged_is_lost_when_a_leader_is_killed() -> io::Result<()> {
     cluster.launch(victim)?;
     let whole = load.play_until(LIMIT, || Ok(cluster.ailment().is_none()))?;
     assert!(whole.is_some(), "{:?}", cluster.ailment());
+    load.play_until_acknowledged(100, LIMIT)?;
     let findings = load.finish(LIMIT)?;
     assert_eq!(findings.violations(), 0, "{findings}");
-    assert!(findings.acknowledged > 100, "{findings}");
     Ok(())
 }
 
@@ -58,9 +58,9 @@ fn clients_of_a_node_that_stores_no_sessions_lose_nothing_when_a_leader_is_kille
         let whole = load.play_until(LIMIT, || Ok(cluster.ailment().is_none()))?;
         assert!(whole.is_some(), "{:?}", cluster.ailment());
     }
+    load.play_until_acknowledged(100, LIMIT)?;
     let findings = load.finish(LIMIT)?;
     assert_eq!(findings.violations(), 0, "{findings}");
-    assert!(findings.acknowledged > 100, "{findings}");
     Ok(())
 }
 

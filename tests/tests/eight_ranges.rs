@@ -31,9 +31,9 @@ fn sessions_in_eight_ranges_lose_nothing_when_a_node_is_killed() -> io::Result<(
     cluster.launch(victim)?;
     let whole = load.play_until(LIMIT, || Ok(cluster.ailment().is_none()))?;
     assert!(whole.is_some(), "{:?}", cluster.ailment());
+    load.play_until_acknowledged(100, LIMIT)?;
     let findings = load.finish(LIMIT)?;
     assert_eq!(findings.violations(), 0, "{findings}");
-    assert!(findings.acknowledged > 100, "{findings}");
     Ok(())
 }
 

@@ -445,6 +445,15 @@ impl Load {
         Ok(None)
     }
 
+    /// Runs the clients until more than `count` messages have been acknowledged since the start.
+    ///
+    /// # Errors
+    /// As [`Self::play`], and if that takes longer than `limit`.
+    pub fn play_until_acknowledged(&mut self, count: u64, limit: Duration) -> io::Result<()> {
+        let what = format!("more than {count} messages are acknowledged");
+        self.until(&what, limit, |load| load.findings().acknowledged > count)
+    }
+
     /// Returns the times from the first PUBLISH of a message to its acknowledgement.
     #[must_use]
     pub fn latency(&self) -> &Histogram {
