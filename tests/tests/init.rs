@@ -44,13 +44,7 @@ fn three_nodes_serve_a_tenant_over_tls_without_an_edited_file() -> io::Result<()
 
     at(1, "tenant set acme TotalPersistentSessionSpaceBytes=5GB")?;
     let added = at(1, "user add ann --tenant acme --generate --publish dev/%u/#")?;
-    // A new cluster is ready before it has switched to the log format that has streams.
-    wait_until("the stream exists", LIMIT, || {
-        match at(1, "stream create telemetry dev/# --tenant acme --keep 1d12h --max-size 1.5GB") {
-            Err(error) if error.to_string().contains("upgrade all nodes") => Ok(false),
-            created => created.map(|_| true),
-        }
-    })?;
+    at(1, "stream create telemetry dev/# --tenant acme --keep 1d12h --max-size 1.5GB")?;
     let publish = |host: &str, topic: &str, password: &str| {
         run(&format!(
             "pub -h {host} -p 8883 --cafile cluster/ca.pem -u acme/ann -P {password} -t {topic} -m {host} -q 1"
