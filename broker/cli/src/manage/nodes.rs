@@ -4,7 +4,7 @@ use super::{Access, Node, escape, output, read};
 use crate::CliError;
 use crate::node::find;
 use clap::Args;
-use management::model::{Health, Member, NodeList, Range};
+use management::model::{Health, Member, NodeFigures, NodeList, Range};
 use management::words::{count, list};
 use serde_json::Value;
 use std::time::{Duration, Instant};
@@ -115,31 +115,14 @@ impl DrainArgs {
         }
         api.post(&path, &Value::Null)?;
         let mut reported: Option<Instant> = None;
-        let (mut before, mut changed) = (None, Instant::now());
+        let mut progress = Progress { last: None, changed: Instant::now() };
         loop {
-            let (clients, leads) = left(&api, &node)?;
-            if clients == 0 && leads.is_empty() {
+            let Some(left) = progress.record(&node.name, figures(&api, &node)?, Instant::now())? else {
                 return self.wait_for_votes(&api, &node);
-            }
+            };
             if !self.access.json && reported.is_none_or(|at| at.elapsed() >= REPORT_EVERY) {
-                let leads = if leads.is_empty() {
-                    String::new()
-                } else {
-                    format!(", and is the Raft leader of {}", list(&leads))
-                };
-                output::line(format_args!("node {} still has {}{leads}", node.name, count(clients, "client")))?;
+                output::line(left)?;
                 reported = Some(Instant::now());
-            }
-            let now = Some((clients, leads));
-            if now != before {
-                (before, changed) = (now, Instant::now());
-            } else if changed.elapsed() >= PROGRESS_WITHIN {
-                return Err(CliError::Unfinished(format!(
-                    "node {} is drained, but for {} s no other node has taken its last clients and Raft leaderships; see \
-                     `hermod status`",
-                    node.name,
-                    PROGRESS_WITHIN.as_secs()
-                )));
             }
             std::thread::sleep(ASK_EVERY);
         }
@@ -193,19 +176,92 @@ fn can_form_quorum(nodes: usize, range: &Range) -> bool {
     nodes > range.voters().0.min(range.wanted_voters.unwrap_or(usize::MAX)) / 2
 }
 
-/// Returns the number of clients of a node, and the stores whose Raft leader the node is.
-fn left(api: &Node, node: &Member) -> Result<(u64, Vec<String>), CliError> {
+/// Returns the statistics of a node, or `None` if it has not responded in time.
+fn figures(api: &Node, node: &Member) -> Result<Option<NodeFigures>, CliError> {
     let nodes: NodeList = read(api.get("/api/v1/nodes")?)?;
-    let found = nodes.nodes.into_iter().find(|it| it.id == node.id || it.id.is_empty() && it.address == node.address);
-    found
-        .map(|it| (it.clients, it.leads))
-        .ok_or_else(|| CliError::NotFound(format!("node {} no longer answers", node.name)))
+    Ok(nodes.nodes.into_iter().find(|it| it.id == node.id || it.id.is_empty() && it.address == node.address))
+}
+
+/// Progress of a node in giving away its clients and Raft leaderships.
+struct Progress {
+    /// Last response of the node.
+    last: Option<NodeFigures>,
+    /// Time at which its clients or leaderships last changed.
+    changed: Instant,
+}
+
+impl Progress {
+    /// Records the result of a poll. Returns a line about what is left to do, or `None` if nothing is.
+    ///
+    /// # Errors
+    /// Fails if the node has restarted, or has made no progress for [`PROGRESS_WITHIN`].
+    fn record(&mut self, name: &str, figures: Option<NodeFigures>, now: Instant) -> Result<Option<String>, CliError> {
+        let (is_stuck, seconds) = (now.duration_since(self.changed) >= PROGRESS_WITHIN, PROGRESS_WITHIN.as_secs());
+        let Some(figures) = figures else {
+            if is_stuck {
+                return Err(CliError::Unfinished(format!(
+                    "node {name} does not answer, and has made no progress for {seconds} s; see `hermod status`"
+                )));
+            }
+            return Ok(Some(format!("waiting for node {name}, which does not answer")));
+        };
+        if self.last.as_ref().is_some_and(|last| figures.uptime_seconds < last.uptime_seconds) {
+            return Err(CliError::Unfinished(format!("node {name} has restarted, which has ended its maintenance")));
+        }
+        if figures.clients == 0 && figures.leads.is_empty() {
+            return Ok(None);
+        }
+        if self.last.as_ref().is_none_or(|last| last.clients != figures.clients || last.leads != figures.leads) {
+            self.changed = now;
+        } else if is_stuck {
+            return Err(CliError::Unfinished(format!(
+                "node {name} is drained, but for {seconds} s no other node has taken its last clients and Raft \
+                 leaderships; see `hermod status`"
+            )));
+        }
+        let NodeFigures { clients, leads, .. } = self.last.insert(figures);
+        let leads =
+            if leads.is_empty() { String::new() } else { format!(", and is the Raft leader of {}", list(leads)) };
+        Ok(Some(format!("node {name} still has {}{leads}", count(*clients, "client"))))
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use management::model::Copy;
+
+    /// Returns the outcome of the last poll. Each poll has its second and, if node `a` responds, its number of clients
+    /// and its uptime.
+    fn after(polls: &[(u64, Option<(u64, u64)>)]) -> Result<Option<String>, String> {
+        let start = Instant::now();
+        let (mut progress, mut left) = (Progress { last: None, changed: start }, None);
+        for &(second, response) in polls {
+            let figures = response.map(|(clients, uptime_seconds)| NodeFigures {
+                uptime_seconds,
+                clients,
+                ..NodeFigures::default()
+            });
+            let now = start + Duration::from_secs(second);
+            left = progress.record("a", figures, now).map_err(|error| error.to_string())?;
+        }
+        Ok(left)
+    }
+
+    #[test]
+    fn a_drain_waits_for_a_silent_node_until_its_progress_limit() {
+        let first = (0, Some((2, 100)));
+        assert_eq!(after(&[first, (1, None), (29, None), (30, Some((0, 130)))]), Ok(None));
+        assert!(after(&[first, (20, Some((1, 120))), (49, None)]).unwrap().is_some());
+        assert!(after(&[first, (30, None)]).unwrap_err().contains("does not answer"));
+        let stuck = after(&[first, (15, None), (30, Some((2, 130)))]).unwrap_err();
+        assert!(stuck.contains("no other node has taken"), "a missed poll is no progress: {stuck}");
+    }
+
+    #[test]
+    fn a_drain_fails_if_its_node_restarts() {
+        assert!(after(&[(0, Some((2, 100))), (1, None), (5, Some((0, 1)))]).unwrap_err().contains("has restarted"));
+    }
 
     #[test]
     fn a_vote_that_is_moving_does_not_count_as_a_lack_of_nodes() {
