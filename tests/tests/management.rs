@@ -723,8 +723,8 @@ fn clients_are_spread_over_the_nodes_again() -> io::Result<()> {
                 swarm.reconnect(client, cluster.mqtt(1 + client / 2 % 2), &Connect::clean(level, &name))?;
             }
             ended = command.exited()?;
-            // The command warns that it has left out a node that took over a second to respond.
-            if ended.is_some() && command.log().contains("did not answer in time") {
+            // The command warns that it has left out a node, if one stalls for seconds at the start.
+            if ended.is_some() && command.log().contains("moves no clients") {
                 (command, ended) = (cluster.command(1, &["rebalance"])?, None);
             }
             Ok(ended.is_some())

@@ -197,8 +197,8 @@ fn the_connect_rate_does_not_refuse_a_client_that_a_rebalance_moves() -> io::Res
     let mut moved = None;
     wait_until("a client is disconnected", LIMIT, || {
         moved = clients.iter_mut().find_map(|(id, client)| client.subscribe("t", 0).is_err().then_some(*id));
-        // The command warns that it has left out a node that took over a second to respond.
-        if moved.is_none() && rebalance.exited()?.is_some() && rebalance.log().contains("did not answer in time") {
+        // The command warns that it has left out a node, if one stalls for seconds at the start.
+        if moved.is_none() && rebalance.exited()?.is_some() && rebalance.log().contains("moves no clients") {
             rebalance = cluster.command(0, &["rebalance"])?;
         }
         Ok(moved.is_some())

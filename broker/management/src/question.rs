@@ -12,7 +12,7 @@ use std::time::Duration;
 /// lacks the data of this node.
 const ANSWERS_WITHIN: Duration = Duration::from_secs(1);
 /// Maximum time to wait until a node has disconnected clients, ended sessions, changed a subscription or begun its
-/// maintenance for an operator.
+/// maintenance or a rebalance for an operator.
 const CHANGES_WITHIN: Duration = Duration::from_secs(30);
 
 /// Question that names the type of its answer.
@@ -143,6 +143,7 @@ impl Question {
             | Self::LimitLag { .. }
             | Self::PromoteRegion { .. }
             | Self::DeferWills
+            | Self::Rebalance { goes_on: true }
             | Self::Drain { .. } => CHANGES_WITHIN,
             _ => ANSWERS_WITHIN,
         }
