@@ -188,7 +188,25 @@ pub(crate) async fn find(
     messages: usize,
 ) -> (Option<ClientView>, Vec<Missing>) {
     let question = ask::Client { client_id: client_id.to_owned(), from, messages };
-    let Answers { all, mut missing } = ask_all(cluster, &question).await;
+    let (known, mut missing) = gather(cluster, &question).await;
+    let may_have_session = |Client { session, connection, .. }: &Client| {
+        session.is_none() && connection.as_ref().is_none_or(|connection| connection.is_persistent)
+    };
+    if known.as_ref().is_none_or(|view| may_have_session(&view.client)) {
+        // Without a leader of the session store, nobody knows whether the client has a session.
+        let sessions = Search { state: Some(State::Asleep), limit: Some(1), ..Search::default() };
+        missing.extend(look(cluster, &sessions).await.missing.into_iter().filter(|it| it.what == SESSIONS));
+        if missing.is_empty() {
+            // The leader may have been elected after the first request.
+            return gather(cluster, &question).await;
+        }
+    }
+    (known, missing)
+}
+
+/// Asks all nodes about one client, and combines their responses. Also returns the nodes that did not respond.
+async fn gather(cluster: &dyn Cluster, question: &ask::Client) -> (Option<ClientView>, Vec<Missing>) {
+    let Answers { all, missing } = ask_all(cluster, question).await;
     let mut known: Option<ClientView> = None;
     for found in all.into_iter().filter_map(|(_, found)| found) {
         let view = known.get_or_insert_default();
@@ -198,14 +216,6 @@ pub(crate) async fn find(
         view.expiry_seconds = found.expiry_seconds.or(view.expiry_seconds);
         view.waiting_max = found.waiting_max.or(view.waiting_max);
         view.waiting.extend(found.waiting);
-    }
-    let may_have_session = |Client { session, connection, .. }: &Client| {
-        session.is_none() && connection.as_ref().is_none_or(|connection| connection.is_persistent)
-    };
-    if known.as_ref().is_none_or(|view| may_have_session(&view.client)) {
-        // Without a leader of the session store, nobody knows whether the client has a session.
-        let sessions = Search { state: Some(State::Asleep), limit: Some(1), ..Search::default() };
-        missing.extend(look(cluster, &sessions).await.missing.into_iter().filter(|it| it.what == SESSIONS));
     }
     (known, missing)
 }
@@ -272,6 +282,34 @@ mod tests {
         let page = list(&Unsteady::default(), &search).await.unwrap();
         assert_eq!((ids(&page), page.next.as_deref()), (vec!["1"], None));
         assert_eq!(page.missing.iter().map(|missing| missing.what.as_str()).collect::<Vec<_>>(), ["node b"]);
+    }
+
+    /// A node that becomes the leader of the session store after its first request. The store has the session `pump`.
+    #[derive(Default)]
+    struct Electing {
+        asked: AtomicUsize,
+    }
+
+    #[async_trait]
+    impl Cluster for Electing {
+        fn nodes(&self) -> Vec<NodeName> {
+            vec![NodeName { id: "a".into(), name: "a".into(), address: "a".into() }]
+        }
+
+        async fn ask(&self, _: &NodeName, question: Question) -> Result<Value, AskError> {
+            let leads = self.asked.fetch_add(1, Ordering::Relaxed) > 0;
+            let Question::Client { client_id, .. } = question else {
+                return Ok(json!(Part { leads, ..Part::default() }));
+            };
+            let found = ClientView { client: asleep("pump"), ..ClientView::default() };
+            Ok(json!((leads && client_id == "pump").then_some(found)))
+        }
+    }
+
+    #[tokio::test]
+    async fn a_session_is_found_although_its_leader_is_elected_during_the_request() {
+        assert!(view(&Electing::default(), "pump", 0, 0).await.unwrap().client.session.is_some());
+        assert!(matches!(view(&Electing::default(), "valve", 0, 0).await, Err(Problem::Absent(_))));
     }
 
     fn connected(id: &str) -> Client {
