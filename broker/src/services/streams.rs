@@ -131,7 +131,7 @@ impl StreamService {
                 "a node of the cluster may run a release without streams; upgrade all nodes",
             ));
         }
-        let catalog = self.node.inbox.streams().catalog(None, true).await;
+        let catalog = self.node.inbox.streams().catalog_for_change().await;
         let silent: Vec<_> = catalog.silent.iter().map(u64::to_string).collect();
         let why =
             format!("these ranges of the sessions don't answer: {}; `hermod status` shows what to do", list(&silent));

@@ -657,6 +657,21 @@ async fn only_a_range_that_serves_without_a_seal_has_lost_its_copies() {
     assert_eq!([store.has_lost_copies(8).await, store.has_lost_copies(9).await], [Ok(false), Ok(true)]);
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_change_of_a_stream_waits_longer_for_a_range_than_a_list_does() {
+    let cluster = Cluster::new();
+    cluster.groups[0].hold(1);
+    cluster.stores[0].streams().define(&crate::streams::streams_test::stream()).await.unwrap();
+    let streams = cluster.stores[1].streams();
+    assert_eq!(streams.catalog_for_change().await.silent.len(), 1, "the wait is bounded");
+    let release = async {
+        tokio::time::sleep(Duration::from_secs(4)).await;
+        cluster.groups[0].release(1);
+    };
+    let (list, change, ()) = tokio::join!(streams.catalog(None, true), streams.catalog_for_change(), release);
+    assert_eq!((list.silent.len(), change.silent.len(), change.streams.len()), (1, 0, 1));
+}
+
 #[tokio::test]
 async fn partitions_move_with_their_messages_and_groups() {
     use crate::streams::streams_test::{advance, join, stream, take, write};

@@ -185,6 +185,20 @@ impl<'a> Streams<'a> {
     /// Returns the streams of a tenant, or of all. If `is_fresh`, the answer has all changes that were committed before
     /// the call. Waits two seconds at most.
     pub async fn catalog(self, tenant: Option<&TenantId>, is_fresh: bool) -> Catalog {
+        self.catalog_within(tenant, is_fresh, |_| ANSWERS_WITHIN).await
+    }
+
+    /// Returns a fresh [`Self::catalog`] of all streams. Waits for each range as long as the change itself would.
+    pub async fn catalog_for_change(self) -> Catalog {
+        self.catalog_within(None, true, |range| range.deadline).await
+    }
+
+    async fn catalog_within(
+        self,
+        tenant: Option<&TenantId>,
+        is_fresh: bool,
+        limit: impl Fn(&SessionRange) -> Duration,
+    ) -> Catalog {
         let describe = async |range: &Arc<SessionRange>| {
             if is_fresh {
                 range.fresh().await.ok()?;
@@ -192,7 +206,7 @@ impl<'a> Streams<'a> {
             range.describe(tenant.cloned()).await.ok()
         };
         let (numbers, ranges) = (self.0.numbers(), self.ranges());
-        let answers = join_all(ranges.iter().map(|range| timeout(ANSWERS_WITHIN, describe(range)))).await;
+        let answers = join_all(ranges.iter().map(|range| timeout(limit(range), describe(range)))).await;
         let mut catalog = Catalog { generations: Arc::clone(&self.0.generations.lock()), ..Catalog::default() };
         let mut named = BTreeMap::<_, Vec<StreamView>>::new();
         for (number, answer) in numbers.zip(answers) {
