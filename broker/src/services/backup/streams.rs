@@ -133,8 +133,12 @@ impl Backups {
     ) -> Result<RestoreEnd, AskError> {
         let (streams, mut end) = (self.node.inbox.streams(), RestoreEnd::default());
         let is_own = |stream: &Stream| stream.stage != Stage::Deleted && comes_from(backup, stream);
-        let has_own = |catalog: Catalog| catalog.streams.values().any(|view| is_own(&view.stream));
-        if !streams.are_known() || !has_own(streams.catalog(None, true).await) {
+        let may_have_own = |catalog: Catalog| {
+            // Each range has the definitions of all streams, so one response is enough.
+            let is_unknown = catalog.silent.len() >= self.node.inbox.replicas().0.max(1);
+            is_unknown || catalog.streams.values().any(|view| is_own(&view.stream))
+        };
+        if !streams.are_known() || !may_have_own(streams.catalog(None, true).await) {
             return Ok(end);
         }
         let mut views: Vec<StreamView> = self.streams.catalog().await?.streams.into_values().collect();
