@@ -4,7 +4,6 @@ use super::peers;
 use super::tenants::is_disabled;
 use crate::cluster::Membership;
 use axum::http::StatusCode;
-use base_cluster::MemberState;
 use base_types::TenantId;
 use futures_util::future::join_all;
 use management::words::{count, list, shell};
@@ -149,8 +148,7 @@ impl<'a> Editor<'a> {
         let Some(membership) = self.membership else { return Vec::new() };
         let members = membership.cluster.members().borrow().clone();
         let question = ask::ApplyChange { pending: pending.map(|id| (id.number, id.node.0)) };
-        let live = members.live_peers().filter(|member| matches!(member.state, MemberState::Alive));
-        let applied = live.map(async |member| {
+        let applied = members.live_peers().map(async |member| {
             let answer = timeout(APPLY_WAIT, peers::ask(&*membership.rpc, member.run.node, question.clone())).await;
             matches!(answer, Ok(Ok(()))).then(|| membership.status.shown(member.run.node))
         });
