@@ -195,8 +195,8 @@ impl<S: Read + Write> Client<S> {
         (0..count).map(|_| self.message().map(|message| (message.topic, message.payload))).collect()
     }
 
-    /// Sends a PINGREQ and returns the messages that arrive before its answer. The broker sends the answer after
-    /// everything else that it has for this connection.
+    /// Sends a PINGREQ and returns the messages that arrive before the PINGRESP. The broker responds at once, so
+    /// messages and acknowledgments that wait for a commit, a read from disk or another node can arrive later.
     ///
     /// # Errors
     /// No PINGRESP arrives in time.
