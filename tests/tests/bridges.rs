@@ -38,13 +38,13 @@ fn messages_of_any_qos_wait_for_the_remote_broker_and_another_node_takes_over() 
     centre.daemon().kill()?;
 
     let file = scratch.path().join("centre.yml");
-    // A new cluster still switches its log format, and during an election no node knows the size of the queue.
+    // During an election, no node knows the size of the queue.
     let set = |node: usize, keys: String| -> io::Result<(Option<i32>, String)> {
         fs::write(&file, keys)?;
         let mut told = (None, String::new());
         wait_until("the node can judge the change", LIMIT, || {
             told = cluster.run(node, &["bridges", "set", "centre", &file.to_string_lossy()])?;
-            Ok(!["upgrade all nodes", "no node that answers", "an unknown amount"].iter().any(|it| told.1.contains(it)))
+            Ok(!["no node that answers", "an unknown amount"].iter().any(|it| told.1.contains(it)))
         })?;
         Ok(told)
     };

@@ -94,10 +94,6 @@ fn connack(to: SocketAddr, client_id: &str) -> Option<u8> {
 fn three<'n>(net: &'n Net, scratch: &TempDir) -> io::Result<Cluster<'n>> {
     let setup = ClusterSetup { arguments: vec![IN_USE.into()], ..ClusterSetup::of(3)? };
     let cluster = Cluster::start(net, setup, scratch.path(), LIMIT)?;
-    wait_until("the log format lets the route store hold users", LIMIT, || {
-        let nodes = cluster.json(0, "/cluster")?["nodes"].take();
-        Ok(nodes.as_array().is_some_and(|nodes| nodes.iter().all(|node| node["logFormat"].as_u64() >= Some(5))))
-    })?;
     wait_until("the tables take a change", LIMIT, || {
         Ok(cluster.run(0, &["ban", "add", "client", "probe", "--require-commit"])?.0 == Some(0))
     })?;
