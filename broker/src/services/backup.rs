@@ -377,6 +377,8 @@ impl Source {
         elsewhere: &Elsewhere,
         mut late: Late,
     ) -> Result<(), KvError> {
+        // A tenant that is deleted while the backup is written must keep its streams in it.
+        let is_revived = self.node.inbox.streams().revived_as_of_now();
         settings.write(&mut |record| writer.add(record)).map_err(failed)?;
         let mut result = Ok(());
         let mut add = |record: &Record| {
@@ -385,7 +387,7 @@ impl Source {
         };
         retained.each(&mut |tenant, message: Message| add(&Record::Retained { tenant, message: Box::new(message) }))?;
         let mut add_session = |mut part: Record| {
-            if matches!(&part, Record::Stream(piece) if self.node.inbox.streams().is_revived(&piece.stream)) {
+            if matches!(&part, Record::Stream(piece) if is_revived(&piece.stream)) {
                 return Visit::More;
             }
             match late.follow(&mut part).map(|missing| add(&missing)) {
