@@ -335,8 +335,9 @@ impl StreamService {
 
     /// Deletes a stream of a deleted tenant. A range in which a later tenant's stream has the name refuses that.
     async fn remove_revived(&self, stream: &Stream) {
-        // A node that joins another cluster must not apply the deletions of its former one.
-        if !self.node.refresh_access() || !self.node.inbox.streams().is_revived(stream) {
+        // The deletion may be that of a recovery that is being undone, or of a cluster that this node is leaving.
+        let is_current = self.node.confirm_routes().await.is_ok() && self.node.refresh_access();
+        if !is_current || !self.node.inbox.streams().is_revived(stream) {
             return;
         }
         let deleted = Stream { revision: stream.revision + 1, stage: Stage::Deleted, ..stream.clone() };
