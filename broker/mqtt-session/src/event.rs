@@ -138,7 +138,7 @@ pub enum PublishOutcome {
     RefusedByStream(Retry),
     /// The authorization service has not decided whether the client may publish the message. Like [`Self::Refused`]
     /// with [`ReasonCode::NotAuthorized`], but a 5.0 client is advised to retry. An older bridge is disconnected, so
-    /// that it keeps the message.
+    /// that it keeps the message. So is any client whose stored session has the packet identifier of the message.
     Undecided,
 }
 

@@ -174,9 +174,7 @@ impl Session {
         let settled = match outcome {
             // The message was accepted the first time, when the client was allowed to publish it. The client must get a
             // success code, or it would use the packet identifier for another message.
-            PublishOutcome::Refused(ReasonCode::NotAuthorized)
-            | PublishOutcome::Undecided
-            | PublishOutcome::RefusedByStream(Retry::Never)
+            PublishOutcome::Refused(ReasonCode::NotAuthorized) | PublishOutcome::RefusedByStream(Retry::Never)
                 if answer.earlier == EarlierUse::Stored =>
             {
                 AckState::Ack(ReasonCode::Success)
@@ -191,7 +189,10 @@ impl Session {
             | PublishOutcome::RefusedByStream(Retry::Later) => {
                 (answer.earlier == EarlierUse::Stored).then_some(ReasonCode::QuotaExceeded)
             }
-            PublishOutcome::Undecided => (!is_v5).then_some(ReasonCode::ServerBusy),
+            // A stored message may be incomplete, so it must come again. An error in PUBREC would end its exchange.
+            PublishOutcome::Undecided => {
+                (!is_v5 || answer.earlier == EarlierUse::Stored).then_some(ReasonCode::ServerBusy)
+            }
             PublishOutcome::RefusedByStream(Retry::Never) if settled == AckState::Silent => {
                 return Err(Fault::new(ReasonCode::PacketTooLarge, LARGER_THAN_STREAM));
             }

@@ -179,6 +179,24 @@ fn a_repetition_that_is_not_allowed_any_more_is_acknowledged() {
     assert_eq!(sent(&rig.event(Event::PublishDone(op, refused))), [Packet::PubRec(ack(5))]);
 }
 
+/// Passes a QoS 2 message with a stored packet identifier to a new connection, and returns the actions for its outcome.
+fn retry(version: Version, outcome: PublishOutcome) -> Vec<Action> {
+    let attached = Attached { session_present: true, inbound: vec![id(5)], ..fresh_inbox() };
+    let mut rig = Rig::persistent(version, attached);
+    let out = rig.packet(Packet::Publish(Publish { dup: true, ..publish(QoS::ExactlyOnce, 5) }));
+    let [Action::Publish { op: Some(op), .. }] = out[..] else { panic!("{out:?}") };
+    rig.event(Event::PublishDone(op, outcome))
+}
+
+#[test]
+fn a_retry_that_cannot_be_authorized_ends_the_connection_without_a_pubrec() {
+    for (version, reason) in [(Version::V5, Some(ReasonCode::ServerBusy)), (Version::V4, None)] {
+        let out = retry(version, PublishOutcome::Undecided);
+        assert_eq!(closed(&out).0, reason);
+        assert!(!out.iter().any(|action| matches!(action, Action::Send(Packet::PubRec(_)))), "{out:?}");
+    }
+}
+
 /// Some clients use a packet identifier again as soon as they have sent PUBREL. The new message must not reach the
 /// stored session before PUBREL does, and nothing may overtake the message.
 #[test]
