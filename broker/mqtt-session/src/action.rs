@@ -147,6 +147,8 @@ pub enum DropReason {
     /// The topic contains a control character, at which some clients end the connection. Earlier versions of the broker
     /// accepted and stored such messages.
     TopicInvalid,
+    /// The access rules deny a QoS 2 message whose exchange an earlier connection may have begun.
+    NotAuthorized,
 }
 
 /// Request to the authentication provider.

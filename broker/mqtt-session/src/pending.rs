@@ -53,6 +53,8 @@ pub(crate) struct PendingCommit {
     pub(crate) op: OpId,
     /// Sequence numbers of the messages whose PUBREL can be sent once the arrival of PUBREC is saved.
     pub(crate) received: Vec<u64>,
+    /// See [`Commits::abandoned`].
+    pub(crate) abandoned: Vec<u64>,
     /// Packet identifiers for which PUBCOMP can be sent once the arrival of PUBREL is saved.
     pub(crate) released_inbound: Vec<PacketId>,
     /// New limit for sending, if the commit changes it. Once the limit is saved, queued messages with lower sequence
@@ -69,6 +71,9 @@ pub(crate) struct Commits {
     next: u64,
     /// Changes that have not been passed to the broker yet.
     pub(crate) gathered: Commit,
+    /// Sequence numbers of the dropped messages in `gathered` whose packet identifiers the client may hold. Their
+    /// PUBRELs wait until the removal is saved, or the client could accept a redelivery as a new message.
+    pub(crate) abandoned: Vec<u64>,
     open: Vec<PendingCommit>,
 }
 
@@ -80,12 +85,13 @@ impl Commits {
             return None;
         }
         let commit = std::mem::take(&mut self.gathered);
-        let op = commit.is_awaited().then(|| {
+        let op = (commit.is_awaited() || !self.abandoned.is_empty()).then(|| {
             let op = OpId(self.next);
             self.next += 1;
             self.open.push(PendingCommit {
                 op,
                 received: commit.received.clone(),
+                abandoned: std::mem::take(&mut self.abandoned),
                 released_inbound: commit.released_inbound.clone(),
                 sent_upto: commit.sent_upto,
                 freeing: commit.freeing,

@@ -169,6 +169,7 @@ pub(crate) fn drop_cause(reason: DropReason) -> &'static str {
         DropReason::QueueFull => QUEUE_FULL,
         DropReason::SessionEnded => SESSION_ENDED,
         DropReason::TopicInvalid => TOPIC_INVALID,
+        DropReason::NotAuthorized => NOT_AUTHORIZED,
     }
 }
 

@@ -43,6 +43,30 @@ async fn a_banned_session_keeps_queuing_under_mosquitto_rules() {
 }
 
 #[tokio::test]
+async fn a_denied_qos_2_redelivery_frees_its_packet_id() {
+    for version in [Version::V5, Version::V4] {
+        let cluster = Cluster::start(1).await;
+        let mut device = cluster.connect(0, persistent(version, "device")).await;
+        device.subscribe("#", QoS::ExactlyOnce).await;
+        let mut publisher = cluster.connect(0, clean(Version::V5, "publisher")).await;
+        publisher.publish(publish("a", "denied", QoS::ExactlyOnce, 1)).await;
+        let held = device.unacknowledged().await.packet_id;
+        device.send(Packet::Disconnect(Default::default())).await;
+        device.closed().await;
+        set_rules(&cluster, "topic readwrite b");
+
+        let mut device = cluster.connect(0, persistent(version, "device")).await;
+        let first = device.read().await;
+        let Some(Packet::PubRel(release)) = first else { panic!("expected PUBREL, got {first:?}") };
+        assert_eq!(Some(release.packet_id), held);
+        assert_eq!(cluster.members[0].node.metrics.node().dropped.get(counters::NOT_AUTHORIZED), 1);
+        device.send(Packet::PubComp(release)).await;
+        publisher.publish(publish("b", "allowed", QoS::ExactlyOnce, 2)).await;
+        assert_eq!(device.payload().await, "allowed");
+    }
+}
+
+#[tokio::test]
 async fn denied_retained_messages_do_not_count_toward_the_match_limit() {
     let cluster = Cluster::start(1).await;
     let mut publisher = cluster.connect(0, clean(Version::V5, "publisher")).await;

@@ -170,10 +170,13 @@ impl Shard {
                 return false;
             }
             if !permissions.may_receive(&entry.message.topic) {
-                denied.push(entry.clone());
                 let (wall, topic) = (self.node.clock.wall(), &entry.message.topic);
                 self.trace_denied(wall, &id.tenant, Some(&id.client), Some(topic), "delivery");
-                return false;
+                let is_withheld = conn.session.withhold(entry);
+                if !is_withheld {
+                    denied.push(entry.clone());
+                }
+                return is_withheld;
             }
             let is_resent = entry.seq < conn.attachment.resent_below;
             let is_wanted = is_resent || self.record_entry(latest, entry);

@@ -123,7 +123,7 @@ impl Session {
                 break;
             }
             let Some(entry) = puller.ready.pop_front() else { break };
-            let dup = seq < puller.dup_below;
+            let (dup, is_withheld) = (seq < puller.dup_below, puller.take_withheld(seq));
             match puller.take_answer(seq).filter(|_| entry.qos == QoS::ExactlyOnce) {
                 Some(EarlyAnswer::Received) => {
                     self.window.sent(seq, DeliveryState::Releasing);
@@ -139,13 +139,20 @@ impl Session {
             }
             let Entry { message, qos, retain, subscription_identifiers, .. } = entry;
             let delivery = Delivery { message, qos, retain, subscription_identifiers };
-            match self.sender.judge(&delivery, wall) {
+            let verdict = if is_withheld { Err(DropReason::NotAuthorized) } else { self.sender.judge(&delivery, wall) };
+            match verdict {
                 // An earlier connection may have sent this QoS 2 message, so the client may still hold its packet
                 // identifier. The exchange is therefore completed, although the message has expired.
                 Err(DropReason::Expired) if dup && qos == QoS::ExactlyOnce => {}
                 Err(cause) => {
                     out.push(Action::Dropped { cause, count: 1 });
-                    self.window.pass(seq + 1);
+                    if dup && qos == QoS::ExactlyOnce {
+                        // This message can't be sent again, so a PUBREL frees its packet identifier.
+                        self.window.sent(seq, DeliveryState::Releasing);
+                        commits.abandoned.push(seq);
+                    } else {
+                        self.window.pass(seq + 1);
+                    }
                     commits.gathered.done.push(seq);
                     continue;
                 }
@@ -261,6 +268,11 @@ impl Session {
                 self.window.advance(seq, DeliveryState::AwaitsPubComp);
                 out.push(Action::Send(Packet::PubRel(Ack::new(packet_id_of(seq), ReasonCode::Success))));
             }
+            // The client may never have received these messages, and some clients don't answer such a PUBREL.
+            for seq in commit.abandoned {
+                self.window.advance(seq, DeliveryState::Done);
+                out.push(Action::Send(Packet::PubRel(Ack::new(packet_id_of(seq), ReasonCode::Success))));
+            }
             for id in commit.released_inbound {
                 self.complete_inbound(id, out);
             }
@@ -304,19 +316,27 @@ impl Session {
         self.inbox.is_none() && (self.must_queue(qos, topic) || is_kept())
     }
 
+    /// Takes charge of a denied message from the stored queue if the client may hold its packet identifier, and returns
+    /// whether it does. The broker must then leave the message in [`Event::Fetched`](crate::Event::Fetched). The
+    /// session drops it, and frees the identifier with PUBREL.
+    pub fn withhold(&mut self, entry: &Entry) -> bool {
+        self.inbox.as_mut().is_some_and(|inbox| inbox.puller.withhold(entry))
+    }
+
     /// Removes the messages that wait in memory and whose topic `is_allowed` refuses, and returns them: those from the
     /// stored queue, and the others. The broker calls this when the access rules have changed, and
     /// [`Event::Queued`](crate::Event::Queued) afterwards. It must remove the former from the stored queue itself.
+    /// Messages that [`Session::withhold`] accepts are not returned.
     pub fn remove_denied(&mut self, is_allowed: impl Fn(&TopicName) -> bool) -> (Vec<Entry>, Vec<Arc<Message>>) {
         let (mut stored, mut live) = (Vec::new(), Vec::new());
         if let Some(inbox) = &mut self.inbox {
-            inbox.puller.ready.retain(|entry| {
-                let is_allowed = is_allowed(&entry.message.topic);
-                if !is_allowed {
-                    stored.push(entry.clone());
+            for entry in std::mem::take(&mut inbox.puller.ready) {
+                if is_allowed(&entry.message.topic) || inbox.puller.withhold(&entry) {
+                    inbox.puller.ready.push_back(entry);
+                } else {
+                    stored.push(entry);
                 }
-                is_allowed
-            });
+            }
         }
         if !self.queue.is_empty() {
             live.extend(self.queue.remove_denied(is_allowed).into_iter().map(|delivery| delivery.message));

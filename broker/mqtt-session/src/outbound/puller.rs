@@ -2,9 +2,10 @@
 
 use super::window::Window;
 use crate::Action;
+use base_types::QoS;
 use inbox_api::{Entry, packet_id_of};
 use mqtt_codec::Ack;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// Minimum number of messages in one request to the stored queue.
 const FETCH_MIN: usize = 16;
@@ -50,6 +51,8 @@ pub(crate) struct InboxReader {
     ahead: u64,
     /// Answers that wait until their messages are read, by the sequence numbers of these.
     answers: BTreeMap<u64, EarlyAnswer>,
+    /// Sequence numbers of the messages in `ready` that must not be sent; see [`Self::withhold`].
+    withheld: BTreeSet<u64>,
 }
 
 impl InboxReader {
@@ -72,6 +75,7 @@ impl InboxReader {
             requested: sent_upto,
             ahead: u64::from(u32::from(window).min(queue / 8).max(1)),
             answers: BTreeMap::new(),
+            withheld: BTreeSet::new(),
         }
     }
 
@@ -85,6 +89,19 @@ impl InboxReader {
             self.answers.insert(next + distance, answer);
         }
         is_kept
+    }
+
+    /// Marks a denied message if the client may hold its packet identifier, and returns whether it may.
+    pub(crate) fn withhold(&mut self, entry: &Entry) -> bool {
+        let may_be_held = entry.qos == QoS::ExactlyOnce && entry.seq < self.dup_below;
+        if may_be_held {
+            self.withheld.insert(entry.seq);
+        }
+        may_be_held
+    }
+
+    pub(crate) fn take_withheld(&mut self, seq: u64) -> bool {
+        self.withheld.remove(&seq)
     }
 
     pub(crate) fn take_answer(&mut self, seq: u64) -> Option<EarlyAnswer> {

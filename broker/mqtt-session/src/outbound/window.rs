@@ -18,7 +18,7 @@ pub(crate) enum DeliveryState {
     AwaitsPubAck,
     /// PUBLISH was sent with QoS 2; PUBREC is due.
     AwaitsPubRec,
-    /// PUBREC arrived. PUBREL is sent once the arrival of PUBREC is saved in the client's stored session.
+    /// PUBREC arrived, or the message was dropped. PUBREL is sent once that is saved in the client's stored session.
     Releasing,
     /// PUBREL was sent; PUBCOMP from the client is due.
     AwaitsPubComp,

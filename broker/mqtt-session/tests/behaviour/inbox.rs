@@ -325,6 +325,26 @@ fn reading_goes_on_until_there_is_nothing_and_only_while_there_is_use_for_it() {
     assert_eq!(fetches(&rig.event(Event::Fetched(Vec::new()))), 0);
 }
 
+#[test]
+fn a_waiting_redelivery_that_is_denied_frees_its_packet_identifier_once_it_is_removed() {
+    for version in [Version::V5, Version::V4] {
+        let mut rig = Rig::persistent(version, Attached { sent_upto: 3, ..fresh_inbox() });
+        rig.session.hold();
+        let entries = vec![entry(1, QoS::ExactlyOnce), entry(2, QoS::AtLeastOnce), entry(3, QoS::ExactlyOnce)];
+        let (reserve, _) = commit(&rig.event(Event::Fetched(entries)));
+        rig.event(Event::Committed(reserve.unwrap(), Ok(())));
+        let (removed, _) = rig.session.remove_denied(|_| false);
+        assert_eq!(removed.iter().map(|entry| entry.seq).collect::<Vec<_>>(), [2, 3]);
+        let mut out = Vec::new();
+        rig.session.resume(rig.wall, &mut out);
+        assert!(matches!(out[..], [Action::Dropped { cause: DropReason::NotAuthorized, count: 1 }]), "{out:?}");
+        let (op, removal) = commit(&rig.flush());
+        assert_eq!(removal.done, [1]);
+        assert_eq!(sent(&rig.event(Event::Committed(op.unwrap(), Ok(())))), [Packet::PubRel(ack(1))]);
+        assert!(rig.packet(Packet::PubComp(ack(1))).is_empty());
+    }
+}
+
 fn expired(seq: u64, qos: QoS) -> Entry {
     let message = Message { expires_at: Some(WallMs(1)), ..(*message(&format!("m{seq}"))).clone() };
     Entry { message: Arc::new(message), ..entry(seq, qos) }
