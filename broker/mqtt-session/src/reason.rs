@@ -166,6 +166,17 @@ pub(crate) enum AckState {
     Silent,
 }
 
+impl AckState {
+    /// Returns whether the acknowledgement has an error code.
+    pub(crate) fn is_refusal(self) -> bool {
+        match self {
+            Self::Waiting | Self::Silent => false,
+            Self::Ack(code) => code.is_error(),
+            Self::NobodyGetsIt(_) | Self::Undecided | Self::TenantIsFull | Self::RefusedByStream(_) => true,
+        }
+    }
+}
+
 /// Returns the acknowledgement for the outcome of a PUBLISH. In 3.1 and 3.1.1, an acknowledgement cannot
 /// report an error. A message that the broker refuses for good is therefore acknowledged like any other (3.1.1
 /// §3.3.5.2). A message that could not be stored in time is not acknowledged, so that the client sends it again.

@@ -20,6 +20,9 @@ pub(crate) enum EarlierUse {
     None,
     /// On an earlier connection. The stored session knows whether this PUBLISH repeats that message.
     Stored,
+    /// On an earlier connection, and this PUBLISH is refused. The refusal waits until the stored session has forgotten
+    /// the packet identifier.
+    Refused(AckState),
     /// On this connection, so this PUBLISH is a repetition. PUBREC was sent before, and confirms the message again.
     Answered,
 }
@@ -58,6 +61,17 @@ impl AckQueue {
         }
         self.first += 1;
         self.open.pop_front()
+    }
+
+    /// Settles the PUBLISH with this packet identifier if it is [`EarlierUse::Refused`], and returns whether it is.
+    pub(crate) fn settle_refused(&mut self, id: PacketId) -> bool {
+        for answer in self.open.iter_mut().filter(|answer| answer.id == id) {
+            if let EarlierUse::Refused(refusal) = answer.earlier {
+                (answer.earlier, answer.settled) = (EarlierUse::None, refusal);
+                return true;
+            }
+        }
+        false
     }
 
     /// Returns the acknowledgement that is due for the QoS 2 PUBLISH with this packet identifier.

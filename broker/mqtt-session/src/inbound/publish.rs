@@ -171,16 +171,7 @@ impl Session {
         }
         let is_v5 = self.is_v5();
         let Some(answer) = self.inbound.acks.get_mut(op.0) else { return Ok(()) };
-        let settled = match outcome {
-            // The message was accepted the first time, when the client was allowed to publish it. The client must get a
-            // success code, or it would use the packet identifier for another message.
-            PublishOutcome::Refused(ReasonCode::NotAuthorized) | PublishOutcome::RefusedByStream(Retry::Never)
-                if answer.earlier == EarlierUse::Stored =>
-            {
-                AckState::Ack(ReasonCode::Success)
-            }
-            _ => reason::published(is_v5, outcome),
-        };
+        let settled = reason::published(is_v5, outcome);
         let failure = match outcome {
             PublishOutcome::Failed(reason) => Some(reason),
             // An earlier connection may have stored this message.
@@ -208,6 +199,16 @@ impl Session {
             if ends {
                 return Err(Fault::new(reason, "the broker could not store a message: connect and send it again"));
             }
+        }
+        // After an error in PUBREC, the client sends no PUBREL and may use the packet identifier again
+        // [MQTT-4.3.3-9]. So the stored session must forget it first.
+        if answer.earlier == EarlierUse::Stored
+            && settled.is_refusal()
+            && let Some(inbox) = &mut self.inbox
+        {
+            inbox.commits.gathered.released_inbound.push(answer.id);
+            answer.earlier = EarlierUse::Refused(settled);
+            return Ok(());
         }
         answer.settled = settled;
         self.answer_publishes(out);
@@ -266,8 +267,10 @@ impl Session {
 
     pub(crate) fn pub_rel(&mut self, ack: &Ack, out: &mut Vec<Action>) -> Result<(), Fault> {
         let id = ack.packet_id;
+        let earlier = self.inbound.acks.of_exactly_once(id).map(|answer| answer.earlier);
         if let Some(inbox) = &self.inbox
             && inbox.commits.releases(id)
+            && !matches!(earlier, Some(EarlierUse::Refused(_)))
         {
             // This PUBREL is a repetition. PUBCOMP follows when the arrival of the first PUBREL is saved.
             return Ok(());
@@ -276,8 +279,7 @@ impl Session {
             out.push(Action::Send(Packet::PubComp(Ack::new(id, ReasonCode::PacketIdentifierNotFound))));
             return Ok(());
         }
-        let due = self.inbound.acks.of_exactly_once(id);
-        if due.is_some_and(|answer| answer.earlier != EarlierUse::Answered) {
+        if earlier.is_some_and(|earlier| earlier != EarlierUse::Answered) {
             let Some(inbox) = &mut self.inbox else {
                 return Err(Fault::protocol("the client sent PUBREL before it received PUBREC"));
             };
@@ -301,9 +303,12 @@ impl Session {
         Ok(())
     }
 
-    /// Completes a QoS 2 message from the client with PUBCOMP. If the client's session is stored, the arrival of PUBREL
-    /// must have been saved there before.
+    /// Completes a QoS 2 message from the client with PUBCOMP, or with the error in PUBREC that has waited. If the
+    /// client's session is stored, it must have forgotten the packet identifier before.
     pub(crate) fn complete_inbound(&mut self, id: PacketId, out: &mut Vec<Action>) {
+        if self.inbound.acks.settle_refused(id) {
+            return self.answer_publishes(out);
+        }
         self.inbound.quota_used = self.inbound.quota_used.saturating_sub(1);
         out.push(Action::Send(Packet::PubComp(Ack::new(id, ReasonCode::Success))));
     }

@@ -4,7 +4,7 @@ use crate::rig::*;
 use base_types::{Message, QoS, WallMs};
 use inbox_api::{Attached, Commit, Entry};
 use mqtt_codec::{Packet, Publish, ReasonCode, Version};
-use mqtt_session::{Action, CloseReason, DropReason, Event, OpId, PublishOutcome};
+use mqtt_session::{Action, CloseReason, DropReason, Event, OpId, PublishOutcome, Retry};
 use std::sync::Arc;
 
 const ACCEPTED: PublishOutcome = PublishOutcome::Accepted { receivers: 1 };
@@ -166,17 +166,31 @@ fn inbound_ids_of_an_earlier_connection_are_still_known() {
     assert_eq!(released.released_inbound, [id(5)]);
 }
 
+/// A crash may have interrupted the first attempt, so a success code would acknowledge a message that is incomplete.
 #[test]
-fn a_repetition_that_is_not_allowed_any_more_is_acknowledged() {
-    let attached = Attached { session_present: true, inbound: vec![id(5)], ..fresh_inbox() };
-    let mut rig = Rig::persistent(Version::V5, attached);
-    let again = Publish { dup: true, ..publish(QoS::ExactlyOnce, 5) };
-    let out = rig.packet(Packet::Publish(again.clone()));
-    let [Action::Publish { op: Some(op), inbound: Some(inbound), .. }] = out[..] else { panic!("{out:?}") };
-    assert_eq!(inbound, id(5));
-    assert!(rig.packet(Packet::Publish(again)).is_empty(), "PUBREC follows the first outcome");
-    let refused = PublishOutcome::Refused(ReasonCode::NotAuthorized);
-    assert_eq!(sent(&rig.event(Event::PublishDone(op, refused))), [Packet::PubRec(ack(5))]);
+fn a_retry_that_is_refused_gets_its_error_once_its_packet_identifier_is_free() {
+    for (outcome, code) in [
+        (PublishOutcome::Refused(ReasonCode::NotAuthorized), ReasonCode::NotAuthorized),
+        (PublishOutcome::RefusedByStream(Retry::Never), ReasonCode::QuotaExceeded),
+    ] {
+        let attached = Attached { session_present: true, inbound: vec![id(5)], ..fresh_inbox() };
+        let mut rig = Rig::persistent(Version::V5, attached);
+        let again = Publish { dup: true, ..publish(QoS::ExactlyOnce, 5) };
+        let out = rig.packet(Packet::Publish(again.clone()));
+        let [Action::Publish { op: Some(op), inbound: Some(inbound), .. }] = out[..] else { panic!("{out:?}") };
+        assert_eq!(inbound, id(5));
+        assert!(rig.packet(Packet::Publish(again)).is_empty(), "PUBREC follows the first outcome");
+
+        let out = rig.event(Event::PublishDone(op, outcome));
+        let (op, release) = commit(&out);
+        assert_eq!((sent(&out), release.released_inbound), (Vec::new(), vec![id(5)]));
+        // This PUBREL belongs to an older message with the same packet identifier.
+        assert_eq!(sent(&rig.packet(Packet::PubRel(ack(5)))), [Packet::PubComp(ack(5))]);
+        let answers = sent(&rig.event(Event::Committed(op.unwrap(), Ok(()))));
+        assert!(matches!(&answers[..], [Packet::PubRec(it)] if it.reason_code == code), "{answers:?}");
+        let out = rig.packet(Packet::Publish(publish(QoS::ExactlyOnce, 5)));
+        assert!(matches!(out[..], [Action::Publish { inbound: Some(_), .. }]), "a new message: {out:?}");
+    }
 }
 
 /// Passes a QoS 2 message with a stored packet identifier to a new connection, and returns the actions for its outcome.
