@@ -48,6 +48,8 @@ pub(crate) enum Reason {
     CertificateRevoked,
     /// The ACL or the authorization service denies a subscription that it had allowed.
     SubscriptionWithdrawn,
+    /// The authorization service failed when it was asked about the subscriptions of a resumed session.
+    SubscriptionUndecided,
     /// The tenant of the client has reached a quota.
     Quota { setting: &'static str, text: &'static str },
     /// The clients of the tenant may not connect.
@@ -93,6 +95,9 @@ impl Reason {
             Self::SubscriptionWithdrawn => {
                 "the ACL or the authorization service now denies a subscription of the client"
             }
+            Self::SubscriptionUndecided => {
+                "the subscriptions of the session could not be authorized: the authorization service is unavailable"
+            }
             Self::Quota { text, .. } => text,
             Self::TenantDisabled => "the tenant of the client is disabled",
             Self::DamagedDeletion => "the deletion record of the client's tenant is damaged",
@@ -120,6 +125,7 @@ impl Reason {
                 | Login::BadAuthenticationMethod,
             )
             | Self::WillUndecided
+            | Self::SubscriptionUndecided
             | Self::LoginEnded
             | Self::OtherIdentity
             | Self::Condition(_)

@@ -5,6 +5,7 @@ use super::ask::{ask, publishing};
 use super::connection::Conn;
 use super::detach::WillTarget;
 use super::pass_on::PassingOn;
+use super::review::Review;
 use super::takeover::{TAKEOVER_WAIT, taken_over};
 use crate::delivery::confirmation::FRESH_WAIT;
 use crate::delivery::connections::{Announcement, ClientConnection, ConnectionNumber};
@@ -86,8 +87,7 @@ struct Claimed {
 /// Session that a connection has taken over.
 struct Opened {
     attached: Attached,
-    /// Whether subscriptions of the session were withdrawn, so that the client must be disconnected.
-    has_withdrawn: bool,
+    review: Review,
 }
 
 /// Reason why the client id was not registered for a connection.
@@ -364,17 +364,30 @@ impl Shard {
             && (Some(version.incarnation) != unchanged || has_user && self.is_filtered_by_publishers(&attached))
             && let Err(cause) = Box::pin(self.announce_rules(&id, version, &attached)).await
         {
-            self.give_back(id, Ok(Opened { attached, has_withdrawn: false }));
+            self.give_back(id, Ok(Opened { attached, review: Review::Passed }));
             return Err(AttachError::Inbox(InboxError::Unavailable { cause }));
         }
         // Wills of earlier connections are published before the messages of this one. A will that can't be published
         // now does not keep the client from connecting.
         drop(tokio::time::timeout(TAKEOVER_WAIT, self.node.inbox.wills_are_out(&id)).await);
-        let has_withdrawn = match reviewed.filter(|_| !attached.subscriptions.is_empty()) {
+        let review = match reviewed.filter(|_| !attached.subscriptions.is_empty()) {
             Some(client) => Box::pin(self.review_stored(&client, &id, &mut attached)).await,
-            None => false,
+            None => Review::Passed,
         };
-        Ok(Opened { attached, has_withdrawn })
+        if let Some(version) = attached.version.take_if(|_| review == Review::Undecided) {
+            Box::pin(self.keep_for_retry(id, version, request.expiry_secs)).await;
+        }
+        Ok(Opened { attached, review })
+    }
+
+    /// Releases the session of a client that is about to be refused, so that its next attempt finds the session.
+    async fn keep_for_retry(&self, id: ClientKey, version: SessionVersion, expiry_secs: u32) {
+        // An interval of 0 would end the session now, and it has overwritten the earlier interval.
+        let expiry_secs = (expiry_secs == 0).then(|| self.node.tenants.settings(&id.tenant).max_session_expiry_seconds);
+        let detach = Detach { inbox: id, version, expiry_secs, will: WillFate::Discard };
+        if self.node.inbox.detach(detach.clone()).await.is_err() {
+            self.detach_unused(detach);
+        }
     }
 
     /// Returns whether a publisher's node applies the access rules of a session before it queues a message there.
@@ -494,7 +507,11 @@ impl Shard {
         }
         let mut end = None;
         let event = match result {
-            Ok(Opened { mut attached, has_withdrawn }) => {
+            Ok(Opened { review: Review::Undecided, .. }) => {
+                conn.report.refusal = Some(Reason::SubscriptionUndecided);
+                Err(ReasonCode::ServerUnavailable)
+            }
+            Ok(Opened { mut attached, review }) => {
                 if let Some(version) = attached.version {
                     conn.attachment.inbox = Some(version);
                     conn.attachment.order = version.into();
@@ -505,7 +522,7 @@ impl Shard {
                     }
                     // Another connection may have taken over the session already, before this one could be notified.
                     end = (!self.node.inbox.owns(&id, version)).then(taken_over);
-                    end = end.or_else(|| has_withdrawn.then(|| conn.subscription_is_withdrawn()));
+                    end = end.or_else(|| (review == Review::Withdrawn).then(|| conn.subscription_is_withdrawn()));
                     let filters = attached.subscriptions.iter().map(|(filter, _)| filter.to_text().into_boxed_str());
                     conn.subscriptions.filters = filters.collect();
                     attached.subscriptions.iter().for_each(|(filter, options)| conn.remember_options(filter, *options));

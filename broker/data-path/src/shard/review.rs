@@ -28,6 +28,18 @@ const REVIEW_EVERY: Duration = if cfg!(test) { Duration::from_millis(100) } else
 const PAGE: usize = 256;
 const PAGE_BYTES: usize = 256 * 1024;
 
+/// Outcome of the review of a persistent session that a client resumes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Review {
+    /// All subscriptions are authorized.
+    Passed,
+    /// A subscription is denied. The client must be disconnected, also if the store has failed to remove the
+    /// subscription: its next connection tries again.
+    Withdrawn,
+    /// The service has failed. The client must be refused, and keeps its session.
+    Undecided,
+}
+
 /// The subscriptions of a connection whose options are needed later, by their text: those that a service decides about,
 /// and stored ones with No Local or an identifier. Rules of a user can depend on the QoS, which is 1 for the others.
 #[derive(Default)]
@@ -175,10 +187,9 @@ impl Shard {
     }
 
     /// Reviews a persistent session before CONNACK, because a device may leave again before the service responds.
-    /// Removes the denied subscriptions with their unsent messages, and returns whether there were any. The client must
-    /// be disconnected then, also if the store has failed: its next connection tries again.
-    pub(super) async fn review_stored(&self, client: &Principal, id: &ClientKey, session: &mut Attached) -> bool {
-        let Some(version) = session.version else { return false };
+    /// Removes the denied subscriptions with their unsent messages.
+    pub(super) async fn review_stored(&self, client: &Principal, id: &ClientKey, session: &mut Attached) -> Review {
+        let Some(version) = session.version else { return Review::Passed };
         let entry =
             |(filter, options): &(SubscriptionFilter, _)| SubscribeEntry { filter: filter.clone(), options: *options };
         let entries: Vec<_> = session.subscriptions.iter().map(entry).collect();
@@ -188,7 +199,7 @@ impl Shard {
             // Stale rules must not remove a subscription.
             if self.node.confirm_routes().await.is_err() || !self.node.refresh_access() {
                 (session.subscriptions, session.retained_due) = Default::default();
-                return true;
+                return Review::Withdrawn;
             }
             permissions = self.node.access.permissions(client);
         }
@@ -198,7 +209,7 @@ impl Shard {
             if is_denied { &mut denied } else { &mut kept }.push(filter);
         }
         if denied.is_empty() {
-            return false;
+            return if rulings.contains(&Ruling::Undecided) { Review::Undecided } else { Review::Passed };
         }
         denied.iter().for_each(|filter| self.count_withdrawn(id, &filter.to_text()));
         // This connection sends nothing, so it resumes no retained messages and no streams.
@@ -207,7 +218,7 @@ impl Shard {
         if let Err(error) = withdrawal.perform(session.sent_upto.max(session.first_seq)).await {
             debug!(client = %id.client, %error, "the denied subscriptions of this client could not be removed yet");
         }
-        true
+        Review::Withdrawn
     }
 }
 
@@ -269,9 +280,13 @@ mod tests {
     use crate::records::counters;
     use crate::testing::{Cluster, Device, clean, persistent, publish, until};
     use async_trait::async_trait;
-    use base_types::{QoS, TenantId};
-    use mqtt_auth::{Action, Ask, ProviderError, UserName, Verdict};
-    use mqtt_codec::{Packet, ReasonCode, Version};
+    use base_types::{ClientId, ClientKey, QoS, TenantId};
+    use mqtt_auth::{
+        Access, AccessConfig, Action, Answer, Answers, Ask, ConnectInfo, Grant, Provider, ProviderError, Rights,
+        UserName, Verdict,
+    };
+    use mqtt_codec::{Connect, Packet, ReasonCode, Version};
+    use retain_store::RetainConfig;
     use std::sync::Arc;
     use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
     use std::time::Duration;
@@ -300,6 +315,17 @@ mod tests {
             let is_secret = matches!(action, Action::Subscribe { filter, .. } if filter.ends_with("secret"));
             let allow = !(is_secret && self.0.denies.load(Ordering::Relaxed));
             Ok(Verdict { allow, valid_for: Some(Duration::ZERO) })
+        }
+    }
+
+    /// Provider whose clients find no cached responses, as if each of them connected to another node.
+    struct Uncached(Arc<Policy>);
+
+    #[async_trait]
+    impl Provider for Uncached {
+        async fn login(&self, _: &ConnectInfo) -> Answer {
+            let answers = Arc::new(Answers::new(Service(Arc::clone(&self.0))));
+            Answer::Accept(Grant { rights: Rights::Ask(answers), ..Grant::to(UserName::new("user").unwrap()) })
         }
     }
 
@@ -370,6 +396,29 @@ mod tests {
 
             publish_all(&cluster, &["secret", "open"]).await;
             assert_eq!(cluster.connect(0, persistent(Version::V5, "device")).await.payload().await, "open");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_session_that_the_service_cannot_authorize_is_not_resumed_and_loses_nothing() {
+        let ends_with_connection = Connect { clean_start: false, ..clean(Version::V5, "device") };
+        for connect in [persistent(Version::V5, "device"), ends_with_connection] {
+            let policy = Arc::new(Policy::default());
+            let provider = Arc::new(Uncached(Arc::clone(&policy)));
+            let access = Access::open(AccessConfig::default()).unwrap().with_providers([provider as _]);
+            let cluster = Cluster::start_with(1, RetainConfig::default(), access).await;
+            let member = &cluster.members[0];
+            let (tenant, client) = (TenantId::default(), ClientId::new("device").unwrap());
+            let id = ClientKey { tenant, client };
+            subscribe_and_leave(&cluster, "device", &["open"]).await;
+            publish_all(&cluster, &["open"]).await;
+            policy.fails.store(true, Ordering::Relaxed);
+            let mut device = Device::begin(member.at, connect).await;
+            let Some(Packet::ConnAck(ack)) = device.answer().await else { panic!("no CONNACK") };
+            assert_eq!(ack.reason_code, ReasonCode::ServerUnavailable);
+            let kept = member.node.inbox.view(&id, 0, 0).unwrap().unwrap().summary;
+            assert_eq!((kept.attached, kept.subscriptions, kept.messages), (None, 1, 1));
+            assert!(member.node.inbox.is_persistent(&id));
         }
     }
 
