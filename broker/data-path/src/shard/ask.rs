@@ -13,6 +13,7 @@ use mqtt_session::{OpId, SubscribeEntry};
 use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::rc::Rc;
+use std::slice;
 use std::sync::Arc;
 use stream_api::Subscription;
 
@@ -165,11 +166,13 @@ impl Shard {
         published: Published,
         rulings: &[Ruling],
     ) {
+        let ruling = rulings.first().copied().filter(|_| published.is_allowed()).unwrap_or(Ruling::Denied);
+        let mut published = Published { ruling, ..published };
+        self.authorize_again(conn, slice::from_mut(&mut published));
         let is_connected = conn.borrow().is_open() && conn.borrow().session.is_connected();
         // Without its session, a message with QoS 1 or 2 can't be acknowledged, so the client sends it again.
         if is_connected || published.op.is_none() {
-            let ruling = rulings.first().copied().filter(|_| published.is_allowed()).unwrap_or(Ruling::Denied);
-            self.route(conn, at, vec![Published { ruling, ..published }]);
+            self.route(conn, at, vec![published]);
         }
     }
 }
@@ -177,16 +180,18 @@ impl Shard {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::records::counters;
     use crate::shard::detach_test::with_will;
     use crate::testing::{Cluster, Device, clean, persistent, publish, until};
     use async_trait::async_trait;
     use base_types::{QoS, TenantId};
+    use management::model::BanKind;
     use mqtt_auth::{
-        Access, AccessConfig, Answer, Answers, Ask, ConnectInfo, Grant, Provider, ProviderError, Rights, UserName,
-        Verdict,
+        Access, AccessConfig, Answer, Answers, Ask, ClusterRules, ConnectInfo, Grant, Provider, ProviderError, Rights,
+        UserName, Verdict,
     };
     use mqtt_codec::{Connect, Packet, ReasonCode, Version};
-    use mqtt_session::Retry;
+    use mqtt_session::{Retry, Settings};
     use retain_store::RetainConfig;
     use std::time::Duration;
     use tokio::sync::Semaphore;
@@ -234,6 +239,69 @@ mod tests {
         let mut device = Device::begin(cluster.members[0].at, with_will(clean(Version::V5, "device"))).await;
         let Some(Packet::ConnAck(ack)) = device.answer().await else { panic!("no CONNACK") };
         assert_eq!(ack.reason_code, ReasonCode::ServerUnavailable);
+    }
+
+    /// Service that allows everything, and is slow only for messages with QoS 0.
+    struct SlowForQos0(Slow);
+
+    #[async_trait]
+    impl Ask for SlowForQos0 {
+        async fn ask(
+            &self,
+            tenant: &TenantId,
+            user: Option<&UserName>,
+            action: &Action,
+        ) -> Result<Verdict, ProviderError> {
+            if matches!(action, Action::Publish { qos: QoS::AtMostOnce, .. }) {
+                return self.0.ask(tenant, user, action).await;
+            }
+            Ok(Verdict { allow: true, valid_for: None })
+        }
+    }
+
+    /// Node on which a device with a will has published "online" with QoS 0, and the service has not responded yet.
+    struct Waiting {
+        cluster: Cluster,
+        _device: Device,
+        permits: Arc<Semaphore>,
+    }
+
+    async fn waiting_message() -> Waiting {
+        let (permits, was_asked) = (Arc::new(Semaphore::new(0)), Arc::new(Semaphore::new(0)));
+        let service = Slow { permits: Arc::clone(&permits), was_asked: Arc::clone(&was_asked) };
+        let cluster = Cluster::start_asking(SlowForQos0(service)).await;
+        let mut device = cluster.connect(0, with_will(clean(Version::V5, "device"))).await;
+        device.send(Packet::Publish(publish("state", "online", QoS::AtMostOnce, 0))).await;
+        drop(was_asked.acquire().await);
+        Waiting { cluster, _device: device, permits }
+    }
+
+    #[tokio::test]
+    async fn a_message_that_waits_for_the_service_does_not_outlast_the_access_of_its_publisher() {
+        for change in ["ban", "rule", "tenant", "replaced tenant"] {
+            let waiting = waiting_message().await;
+            let (node, tenant) = (&waiting.cluster.members[0].node, TenantId::default());
+            let set_enabled = |enabled| {
+                let settings = Settings { enabled, ..Settings::default() };
+                node.tenants.configure(&[(TenantId::default(), Arc::new(settings))].into());
+            };
+            match change {
+                "ban" => node.bans.set(&tenant, BanKind::Client, "device", Some(WallMs(u64::MAX))),
+                "rule" => {
+                    let rules = ClusterRules::parse("rules: [{deny: publish, topics: state}]").unwrap();
+                    node.access.set_cluster_rules(rules);
+                }
+                _ => set_enabled(false),
+            }
+            node.recheck_access();
+            node.shards_have_delivered().await;
+            if change == "replaced tenant" {
+                set_enabled(true);
+            }
+            waiting.permits.add_permits(1);
+            let denied = || node.metrics.node().denied.get(counters::denied_publish(false));
+            until(&format!("the message is denied ({change})"), || denied() > 0).await;
+        }
     }
 
     /// Provider that accepts every username, and lets a service decide what the user may do.

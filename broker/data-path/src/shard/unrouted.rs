@@ -7,6 +7,7 @@ use super::{Moment, Shard};
 use crate::delivery::confirmation::FRESH_WAIT;
 use crate::delivery::gate::{Closed, Entrance, Pass};
 use crate::records::counters;
+use crate::records::refusals::Reason;
 use base_types::{QoS, TopicName};
 use inbox_api::WillFate;
 use mqtt_auth::Ruling;
@@ -234,9 +235,9 @@ impl Shard {
         self.dispatch_all(conn, at, refused.into_iter().map(|op| Event::PublishDone(op, outcome)));
     }
 
-    /// Applies the users, rules, bans and settings that came with a confirmation to the messages that have waited for
-    /// it. Their connection may have ended meanwhile.
-    fn authorize_again(self: &Rc<Self>, conn: &Rc<RefCell<Conn>>, waited: &mut [Published]) {
+    /// Applies the current users, rules, bans and settings to messages that have waited for a confirmation or a
+    /// service. Their connection may have ended meanwhile.
+    pub(super) fn authorize_again(self: &Rc<Self>, conn: &Rc<RefCell<Conn>>, waited: &mut [Published]) {
         self.node.refresh_access();
         if self.is_shut_out(&mut conn.borrow_mut()) {
             waited.iter_mut().for_each(|next| next.ruling = Ruling::Denied);
@@ -262,6 +263,8 @@ impl Shard {
         self.find_ban(conn, None).is_some()
             || conn.has_revoked_certificate()
             || !conn.identity.tenant.settings().enabled
+            // A new tenant may have taken the name of a deleted one.
+            || conn.report.refusal == Some(Reason::TenantDisabled)
             || !conn.identity.permissions(&self.node.access).may_connect()
     }
 
