@@ -5,6 +5,7 @@
 use super::connection::Conn;
 use super::publish::Published;
 use super::{Moment, Shard};
+use crate::records::counters;
 use crate::tenants::Tenant;
 use base_types::{Message, SubscriptionFilter, WallMs};
 use futures_util::future::join_all;
@@ -23,6 +24,15 @@ pub(super) struct Asking {
     requests: VecDeque<Asked>,
     /// Whether a task waits for the service and performs the requests.
     is_busy: bool,
+}
+
+impl Asking {
+    pub(super) fn messages(&self) -> impl Iterator<Item = &Published> {
+        self.requests.iter().filter_map(|request| match request {
+            Asked::Publish(published) => Some(published),
+            Asked::Subscribe(..) | Asked::Unsubscribe(..) => None,
+        })
+    }
 }
 
 /// Request of a client that waits for the decision of a service.
@@ -127,7 +137,10 @@ impl Shard {
             let at = self.moment();
             let request = conn.borrow_mut().rare().asking.requests.pop_front();
             match request {
-                Some(Asked::Publish(published)) => self.publish_decided(conn, at, published, &rulings),
+                Some(Asked::Publish(published)) => {
+                    self.publish_decided(conn, at, published, &rulings);
+                    conn.borrow_mut().release_will();
+                }
                 Some(Asked::Subscribe(op, entries)) => {
                     let allowed: Vec<_> = rulings.iter().map(|ruling| *ruling == Ruling::Allowed).collect();
                     let mut conn = conn.borrow_mut();
@@ -159,6 +172,14 @@ impl Shard {
         self.needs_recount(conn, entries).then(|| Arc::clone(&conn.identity.tenant))
     }
 
+    /// Returns whether a newer connection has taken the session while the will waited, which settles the will.
+    fn is_behind_will(&self, conn: &Conn) -> bool {
+        let Some((version, _)) = conn.publishing().and_then(|publishing| publishing.routed.as_ref()) else {
+            return false;
+        };
+        conn.identity.key().is_some_and(|id| !self.node.inbox.owns(&id, *version))
+    }
+
     fn publish_decided(
         self: &Rc<Self>,
         conn: &Rc<RefCell<Conn>>,
@@ -169,6 +190,9 @@ impl Shard {
         let ruling = rulings.first().copied().filter(|_| published.is_allowed()).unwrap_or(Ruling::Denied);
         let mut published = Published { ruling, ..published };
         self.authorize_again(conn, slice::from_mut(&mut published));
+        if published.op.is_none() && published.is_allowed() && self.is_behind_will(&conn.borrow()) {
+            return self.count_dropped(counters::UNAVAILABLE, 1);
+        }
         let is_connected = conn.borrow().is_open() && conn.borrow().session.is_connected();
         // Without its session, a message with QoS 1 or 2 can't be acknowledged, so the client sends it again.
         if is_connected || published.op.is_none() {
@@ -180,11 +204,11 @@ impl Shard {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::records::counters;
     use crate::shard::detach_test::with_will;
     use crate::testing::{Cluster, Device, clean, persistent, publish, until};
     use async_trait::async_trait;
-    use base_types::{QoS, TenantId};
+    use base_types::{ClientId, ClientKey, QoS, TenantId};
+    use inbox_api::WillFate;
     use management::model::BanKind;
     use mqtt_auth::{
         Access, AccessConfig, Answer, Answers, Ask, ClusterRules, ConnectInfo, Grant, Provider, ProviderError, Rights,
@@ -262,6 +286,8 @@ mod tests {
     /// Node on which a device with a will has published "online" with QoS 0, and the service has not responded yet.
     struct Waiting {
         cluster: Cluster,
+        /// Subscriber of the topic of the message and the will.
+        watcher: Device,
         _device: Device,
         permits: Arc<Semaphore>,
     }
@@ -270,10 +296,12 @@ mod tests {
         let (permits, was_asked) = (Arc::new(Semaphore::new(0)), Arc::new(Semaphore::new(0)));
         let service = Slow { permits: Arc::clone(&permits), was_asked: Arc::clone(&was_asked) };
         let cluster = Cluster::start_asking(SlowForQos0(service)).await;
+        let mut watcher = cluster.connect(0, clean(Version::V5, "watcher")).await;
+        watcher.subscribe("state", QoS::AtLeastOnce).await;
         let mut device = cluster.connect(0, with_will(clean(Version::V5, "device"))).await;
         device.send(Packet::Publish(publish("state", "online", QoS::AtMostOnce, 0))).await;
         drop(was_asked.acquire().await);
-        Waiting { cluster, _device: device, permits }
+        Waiting { cluster, watcher, _device: device, permits }
     }
 
     #[tokio::test]
@@ -302,6 +330,33 @@ mod tests {
             let denied = || node.metrics.node().denied.get(counters::denied_publish(false));
             until(&format!("the message is denied ({change})"), || denied() > 0).await;
         }
+    }
+
+    #[tokio::test]
+    async fn a_will_does_not_overtake_a_message_that_waits_for_the_service() {
+        let mut waiting = waiting_message().await;
+        let node = &waiting.cluster.members[0].node;
+        let id = ClientKey { tenant: TenantId::default(), client: ClientId::new("device").unwrap() };
+        node.disconnect(node.registry.find(&id).unwrap(), ReasonCode::AdministrativeAction, WillFate::Publish);
+        node.shards_have_delivered().await;
+        let early = tokio::time::timeout(Duration::from_millis(200), waiting.watcher.payload()).await;
+        assert!(early.is_err(), "{early:?}");
+        waiting.permits.add_permits(1);
+        assert_eq!(waiting.watcher.payload().await, "online");
+        assert_eq!(waiting.watcher.payload().await, "will");
+    }
+
+    #[tokio::test]
+    async fn a_message_is_dropped_if_a_takeover_has_stopped_waiting_for_it_and_published_the_will() {
+        let mut waiting = waiting_message().await;
+        let _newer = waiting.cluster.connect(0, clean(Version::V5, "device")).await;
+        assert_eq!(waiting.watcher.payload().await, "will");
+        waiting.permits.add_permits(1);
+        let node = &waiting.cluster.members[0].node;
+        let dropped = || node.metrics.node().dropped.get(counters::UNAVAILABLE);
+        // On a busy machine, the request to the service may time out first.
+        let denied = || node.metrics.node().denied.get(counters::denied_publish(false));
+        until("the message is dropped", || dropped() + denied() == 1).await;
     }
 
     /// Provider that accepts every username, and lets a service decide what the user may do.

@@ -89,14 +89,14 @@ impl Shard {
         let (shard, detaching) = (Rc::clone(self), self.detaching.token());
         self.releasing.borrow_mut().entry(me).or_default();
         super::SHARD.spawn_local(async move {
-            let routed = publisher.and_then(|conn| conn.borrow_mut().when_routed());
+            let routed = publisher.and_then(|conn| conn.borrow_mut().when_routed(version));
             if let Some(passed_on) = passed_on {
                 passed_on.await;
             }
             if let Some(differences) = differences {
                 Box::pin(shard.correct_later(differences)).await;
             }
-            // The will must not overtake messages that wait for a confirmation.
+            // The will must not overtake messages that wait for a confirmation or a service.
             if let Some(routed) = routed {
                 drop(routed.await);
             }

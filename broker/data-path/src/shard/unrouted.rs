@@ -9,7 +9,7 @@ use crate::delivery::gate::{Closed, Entrance, Pass};
 use crate::records::counters;
 use crate::records::refusals::Reason;
 use base_types::{QoS, TopicName};
-use inbox_api::WillFate;
+use inbox_api::{SessionVersion, WillFate};
 use mqtt_auth::Ruling;
 use mqtt_codec::ReasonCode;
 use mqtt_session::{Event, PublishOutcome};
@@ -94,15 +94,30 @@ impl Conn {
         self.publishing().is_some_and(|publishing| !publishing.unrouted.is_empty())
     }
 
-    /// Returns a receiver that completes when no message waits any more, or `None` if none with QoS 0 waits. Only those
-    /// are still routed after their connection has ended.
-    pub(super) fn when_routed(&mut self) -> Option<oneshot::Receiver<()>> {
-        let publishing = &mut self.rare.as_mut()?.publishing;
-        publishing.unrouted.messages.iter().any(|(_, next)| next.op.is_none()).then(|| {
+    /// Returns whether a message with QoS 0 waits for a confirmation or a service. Only those are still routed after
+    /// their connection has ended.
+    fn has_waiting_qos_0(&self) -> bool {
+        self.rare.as_ref().is_some_and(|rare| {
+            let unrouted = rare.publishing.unrouted.messages.iter().map(|(_, next)| next);
+            unrouted.chain(rare.asking.messages()).any(|next| next.op.is_none())
+        })
+    }
+
+    /// Returns a receiver that completes when no message with QoS 0 waits any more, or `None` if none does. `version`
+    /// is the one with which the connection has stored its will.
+    pub(super) fn when_routed(&mut self, version: SessionVersion) -> Option<oneshot::Receiver<()>> {
+        self.has_waiting_qos_0().then(|| {
             let (routed, receiver) = oneshot::channel();
-            publishing.routed = Some(routed);
+            self.rare().publishing.routed = Some((version, routed));
             receiver
         })
+    }
+
+    /// Ends the wait of the will, unless a message must still precede it.
+    pub(super) fn release_will(&mut self) {
+        if !self.has_waiting_qos_0() {
+            self.rare().publishing.routed = None;
+        }
     }
 }
 
@@ -184,7 +199,7 @@ impl Shard {
             );
             if is_last {
                 // A will, SUBSCRIBE or DISCONNECT may have waited for these messages.
-                conn.borrow_mut().rare().publishing.routed = None;
+                conn.borrow_mut().release_will();
                 conn.borrow_mut().wake_if_needed();
                 return;
             }
