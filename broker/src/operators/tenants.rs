@@ -181,6 +181,8 @@ impl Nodes {
     pub(super) async fn delete_tenant(&self, editor: &Editor<'_>, name: String) -> Result<DeletedTenant, AskError> {
         let (id, node) = (self.disabled(name)?, &self.node);
         node.inbox.linearize().await.map_err(failed)?;
+        // In this order, a recovery in between can't pair its Raft group with the higher count of the one before.
+        let groups = node.inbox.lineages();
         let below = node.inbox.next_incarnations();
         // The counts that follow must include each session with a lower number.
         node.inbox.linearize().await.map_err(failed)?;
@@ -202,7 +204,7 @@ impl Nodes {
             let what = format!("delete the users of the tenant {:?}", id.as_str());
             let finished = editor.edit(&what, |draft| {
                 is_disabled(draft, &id).then(|| finish_deletion(draft, &id)).ok_or_else(|| was_enabled(&id))?;
-                deleted_data::record(draft, &id, &below, generation);
+                deleted_data::record(draft, &id, (&groups, &below), generation);
                 Ok(())
             });
             finished.await?;

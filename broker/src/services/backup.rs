@@ -24,14 +24,15 @@ mod late;
 mod pace;
 mod restore;
 mod settings;
+mod sieve;
 mod streams;
 mod survivors;
 
 use crate::cluster::{Membership, SharedSettings};
 use crate::services::Parts;
 use crate::services::errors::not_agreed;
-use crate::services::peers;
 use crate::services::streams::StreamService;
+use crate::services::{deleted_data, peers};
 use backup_file::{Head, Record, Writer};
 use base_kv::Host;
 use base_kv_api::{KvError, Visit};
@@ -55,6 +56,7 @@ pub(super) use restore::waiting_bridges;
 use retain_store::RetainedSnapshot;
 use serde_json::json;
 use settings::Settings;
+use sieve::Sieve;
 use std::io::{self, Write};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -297,6 +299,11 @@ impl Source {
                 return Err(failed("the route store, which has the users and tokens, has no quorum"));
             }
             self.runtime.block_on(node.inbox.linearize()).map_err(failed)?;
+            let mut sieve = Sieve {
+                deletions: deleted_data::records(self.store.view()),
+                groups: node.inbox.lineages(),
+                may_lag: false,
+            };
             // If the sessions are in several ranges, each one is read on the node that leads it.
             let (ranges, has_all) = node.inbox.replicas();
             let by_leaders = ranges > 1 || !has_all;
@@ -321,7 +328,7 @@ impl Source {
                     begin.take().into_iter().for_each(|begin| _ = begin.send(()));
                     let head = settings.describe(self.head(id.clone(), at_millis, unconfirmed.clone()));
                     let mut writer = self.begin_file(parts, &head, sessions, &elsewhere)?;
-                    self.write(&mut writer, &settings, retained, sessions, &elsewhere, late)?;
+                    self.write(&mut writer, &settings, retained, sessions, &elsewhere, (late, &mut sieve))?;
                     writer.finish().map(drop).map_err(failed)
                 })
             })
@@ -375,7 +382,7 @@ impl Source {
         retained: &RetainedSnapshot<'_>,
         sessions: &SessionSnapshot<'_>,
         elsewhere: &Elsewhere,
-        mut late: Late,
+        (mut late, sieve): (Late, &mut Sieve),
     ) -> Result<(), KvError> {
         // A tenant that is deleted while the backup is written must keep its streams in it.
         let is_revived = self.node.inbox.streams().revived_as_of_now();
@@ -387,7 +394,7 @@ impl Source {
         };
         retained.each(&mut |tenant, message: Message| add(&Record::Retained { tenant, message: Box::new(message) }))?;
         let mut add_session = |mut part: Record| {
-            if matches!(&part, Record::Stream(piece) if is_revived(&piece.stream)) {
+            if matches!(&part, Record::Stream(piece) if is_revived(&piece.stream)) || !sieve.passes(&part) {
                 return Visit::More;
             }
             match late.follow(&mut part).map(|missing| add(&missing)) {

@@ -1,13 +1,15 @@
 //! Records which data the deletion of a tenant has removed, so that no recovery of another store brings it back.
 
-use base_types::TenantId;
+use base_kv_api::RangeId;
+use base_types::{ClientKey, TenantId};
 use hermod_data_path::delivery::node::Node;
-use hermod_data_path::delivery::revived::DeletedBelow;
+use hermod_data_path::delivery::revived::{DeletedBelow, is_brought_back};
+use inbox_store::Division;
 use management::AskError;
 use management::words::shell;
 use metadata_store::{Draft, Key, Scope, Table, View};
 use serde::{Deserialize, Serialize};
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 use tracing::{error, warn};
 
@@ -16,10 +18,57 @@ const NAME: &str = "data";
 
 /// Facts that tell the data of a deleted tenant from that of a later one with its name.
 #[derive(Debug, Default, Serialize, Deserialize)]
-struct Record {
+pub(super) struct Record {
     sessions: DeletedBelow,
     /// Generation of the later tenant's retained messages and streams. It stays 0 during an upgrade from 0.3.0.
     generation: u32,
+    /// Count of each range at the latest deletion.
+    #[serde(default)]
+    counts: BTreeMap<u64, Count>,
+}
+
+/// Session number below which a tenant had no session left, and the Raft group that had counted so far. The numbers
+/// ascend only within a Raft group.
+#[derive(Debug, Serialize, Deserialize)]
+struct Count {
+    lineage: u64,
+    epoch: u64,
+    below: u64,
+}
+
+impl Record {
+    /// Adds a deletion. The numbers of the earlier ones stay true.
+    pub(super) fn add(&mut self, (groups, below): (&[RangeId], &DeletedBelow), generation: u32) {
+        for (range, number) in below {
+            let known = self.sessions.entry(*range).or_default();
+            *known = (*known).max(*number);
+        }
+        for &RangeId { id, lineage, epoch } in groups {
+            self.counts.extend(below.get(&id).map(|&below| (id, Count { lineage, epoch, below })));
+        }
+        self.generation = self.generation.max(generation);
+    }
+
+    /// Returns whether a recovery has brought back the session with this number in the Raft group `group`.
+    pub(super) fn is_revived(&self, client: &ClientKey, number: u64, group: RangeId) -> bool {
+        group.rolled_back_at().is_some_and(|at| is_brought_back(&self.sessions, client, number, at))
+    }
+
+    /// Returns whether a replica of `group` can have the session with this number only because it missed the deletion.
+    pub(super) fn is_stale(&self, client: &ClientKey, number: u64, group: RangeId) -> bool {
+        let count = |range: u64| self.counts.get(&range).filter(|count| number < count.below);
+        // The eight ranges continue the numbers of the single one, unless a recovery has set its count back since.
+        let has_missed_move = Division::of(group.id) == Some(Division::Whole)
+            && group.rolled_back_at().is_none()
+            && count(Division::Spread.range_of(client.client.as_str())).is_some();
+        has_missed_move || count(group.id).is_some_and(|it| it.lineage == group.lineage && group.epoch <= it.epoch)
+    }
+}
+
+/// Returns the records that are in force, without the damaged ones.
+pub(super) fn records(view: &View) -> HashMap<TenantId, Record> {
+    let rows = view.cached(&Scope::Table(Table::Deletions)).into_iter().filter(|(key, _)| is_record(key));
+    rows.filter_map(|(key, row)| Some((key.tenant, serde_json::from_str(&row.value).ok()?))).collect()
 }
 
 /// Returns whether a row has numbers that mean nothing to another cluster.
@@ -36,9 +85,9 @@ pub(crate) fn refuse_if_damaged(node: &Node, tenant: &TenantId) -> Result<(), As
     Err(AskError::conflict(format!("the deletion record of the tenant {name:?} is damaged; the log says what to do")))
 }
 
-/// Records that a tenant has no session below these numbers, and no other data before this generation. The numbers of
-/// its earlier deletions stay true. Only this replaces a damaged record, because the tenant has no data left now.
-pub(crate) fn record(draft: &mut Draft<'_>, tenant: &TenantId, below: &DeletedBelow, generation: u32) {
+/// Records that a tenant has no session below the numbers that these Raft groups have `counted`, and no other data
+/// before this generation. Only this replaces a damaged record, because the tenant has no data left now.
+pub(crate) fn record(draft: &mut Draft<'_>, tenant: &TenantId, counted: (&[RangeId], &DeletedBelow), generation: u32) {
     let key = Key::new(Table::Deletions, tenant, NAME);
     let mut all = draft.get(&key).map_or_else(Record::default, |row| {
         serde_json::from_str(&row.value).unwrap_or_else(|_| {
@@ -47,11 +96,7 @@ pub(crate) fn record(draft: &mut Draft<'_>, tenant: &TenantId, below: &DeletedBe
             Record::default()
         })
     });
-    for (range, number) in below {
-        let known = all.sessions.entry(*range).or_default();
-        *known = (*known).max(*number);
-    }
-    all.generation = all.generation.max(generation);
+    all.add(counted, generation);
     draft.put(key, serde_json::to_string(&all).unwrap_or_default(), None);
 }
 

@@ -7,7 +7,7 @@
 //! The retained message store finds revived messages itself, and this task has them removed.
 
 use crate::delivery::node::Node;
-use base_types::{ClientKey, TenantId};
+use base_types::{ClientKey, TenantId, WallMs};
 use bytestring::ByteString;
 use futures_util::future::join_all;
 use inbox_api::{Adopts, Attach, AttachError, Attached, InboxError, SessionRules, SessionVersion};
@@ -25,17 +25,24 @@ const AT_ONCE: usize = 256;
 /// Number of each range, and a session number below which the range had no session of a tenant after its deletion.
 pub type DeletedBelow = BTreeMap<u64, u64>;
 
+/// Returns whether a recovery of its range at `rolled_back_at` has brought back the session with the number
+/// `incarnation`. `below` is from the deletions of its tenant.
+#[must_use]
+pub fn is_brought_back(below: &DeletedBelow, inbox: &ClientKey, incarnation: u64, rolled_back_at: WallMs) -> bool {
+    // The eight ranges continue the numbers of the single one.
+    let ranges = [Division::Whole, Division::Spread].map(|division| division.range_of(inbox.client.as_str()));
+    let was_assigned = ranges.iter().filter_map(|range| below.get(range)).any(|below| incarnation < *below);
+    // A recovery sets the count back. If a lost node's clock was ahead, later sessions get low numbers too.
+    let began = SessionVersion { incarnation, attach: 1 }.began();
+    was_assigned && began < rolled_back_at
+}
+
 impl Node {
     /// Returns whether the session with the number `incarnation` belongs to a deleted tenant.
     pub(crate) fn is_revived(&self, inbox: &ClientKey, incarnation: u64) -> bool {
         let deleted = self.tenants.deleted.load();
         let Some(below) = deleted.get(&inbox.tenant) else { return false };
-        // The eight ranges continue the numbers of the single one.
-        let ranges = [Division::Whole, Division::Spread].map(|division| division.range_of(inbox.client.as_str()));
-        let was_assigned = ranges.iter().filter_map(|range| below.get(range)).any(|below| incarnation < *below);
-        // A recovery sets the count back. If a lost node's clock was ahead, later sessions get low numbers too.
-        let began = SessionVersion { incarnation, attach: 1 }.began();
-        was_assigned && self.inbox.rolled_back_at(inbox).is_some_and(|at| began < at)
+        self.inbox.rolled_back_at(inbox).is_some_and(|at| is_brought_back(below, inbox, incarnation, at))
     }
 
     /// Connects a client to its stored session, or to a new one if that is revived.

@@ -42,6 +42,8 @@ pub struct BackupOptions {
 pub struct SessionReplica {
     /// Number of the range.
     pub range: u64,
+    /// Lineage of the range.
+    pub lineage: u64,
     /// Epoch of the range, which every recovery increases.
     pub epoch: u64,
     /// Whether the replica has no fault.

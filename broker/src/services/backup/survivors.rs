@@ -5,13 +5,14 @@
 
 use super::elsewhere::Elsewhere;
 use super::late::Late;
+use super::sieve::Sieve;
 use super::{Backups, Source, failed, random_number};
 use crate::metadata::STORE;
-use crate::services::peers;
+use crate::services::{deleted_data, peers};
 use backup_file::Head;
 use base_kv::Host;
-use base_kv_api::KvError;
 use base_kv_api::balance::ReplicaView;
+use base_kv_api::{KvError, RangeId};
 use base_region::{Fill, Handover, Part};
 use base_types::NodeId;
 use bytes::Bytes;
@@ -44,6 +45,7 @@ fn own_replicas(node: &Node, host: &Host) -> Option<Vec<SessionReplica>> {
         .filter(|it| it.applied > 0 && is_in_use(it.range.id) && !node.inbox.replica_lacks_copies(it.range.id))
         .map(|it| SessionReplica {
             range: it.range.id,
+            lineage: it.range.lineage,
             epoch: it.range.epoch,
             works: it.fault.is_none(),
             applied: it.applied,
@@ -120,6 +122,15 @@ fn choose(ranges: impl Iterator<Item = u64>, listings: &[Listing]) -> Result<Cho
     }
 }
 
+/// Returns the Raft groups of the chosen replicas.
+fn groups_of(chosen: &BTreeMap<NodeId, Vec<u64>>, listings: &[Listing]) -> Vec<RangeId> {
+    let replicas = listings.iter().flat_map(|it| it.replicas.iter().flatten().map(|replica| (it.node, replica)));
+    replicas
+        .filter(|(node, replica)| chosen.get(node).is_some_and(|ranges| ranges.contains(&replica.range)))
+        .map(|(_, replica)| RangeId { id: replica.range, lineage: replica.lineage, epoch: replica.epoch })
+        .collect()
+}
+
 impl Source {
     /// Asks all live nodes for their replicas of the sessions. This node comes last. Returns `None` while one of them
     /// replaces a replica, which may be the only or the most advanced one of its range.
@@ -154,6 +165,11 @@ impl Source {
                  older; upgrade it, or stop it to make a backup without these sessions"
             ))
         })?;
+        let mut sieve = Sieve {
+            deletions: deleted_data::records(self.store.view()),
+            groups: groups_of(&chosen, &listings),
+            may_lag: true,
+        };
         let own = chosen.remove(&node.run.node).unwrap_or_default();
         let opening = Elsewhere::open_replicas(self.membership.as_ref(), &id, self.with_streams, chosen);
         let Some(elsewhere) = self.runtime.block_on(opening) else { return Ok(false) };
@@ -173,7 +189,7 @@ impl Source {
                 is_written = true;
                 begin.take().into_iter().for_each(|begin| _ = begin.send(()));
                 let mut writer = self.begin_file(parts, &head, sessions, &elsewhere)?;
-                self.write(&mut writer, &settings, retained, sessions, &elsewhere, Late::default())?;
+                self.write(&mut writer, &settings, retained, sessions, &elsewhere, (Late::default(), &mut sieve))?;
                 writer.finish().map(drop).map_err(failed)
             })
         })?;
@@ -187,7 +203,7 @@ mod tests {
 
     /// Returns the listing of a node with these ranges, epochs and applied indexes.
     fn listing(node: u64, replicas: &[(u64, u64, u64)]) -> Listing {
-        let replica = |&(range, epoch, applied)| SessionReplica { range, epoch, works: true, applied };
+        let replica = |&(range, epoch, applied)| SessionReplica { range, lineage: 1, epoch, works: true, applied };
         Listing { node: NodeId(node), replicas: Some(replicas.iter().map(replica).collect()), runs: true }
     }
 
@@ -213,6 +229,8 @@ mod tests {
     fn each_range_is_read_from_the_most_advanced_replica_of_its_latest_epoch() {
         let listings = [listing(1, &[(8, 1, 90), (9, 1, 90), (0, 1, 7)]), listing(2, &[(8, 1, 80), (9, 2, 5)])];
         let chosen = BTreeMap::from([(NodeId(1), vec![8]), (NodeId(2), vec![9])]);
+        let groups = [(8, 1), (9, 2)].map(|(id, epoch)| RangeId { id, lineage: 1, epoch });
+        assert_eq!(groups_of(&chosen, &listings), groups);
         assert_eq!(choose(8..=10, &listings), Ok((chosen, vec![10])));
     }
 
