@@ -24,4 +24,5 @@ pub use calls::{Catalog, StreamError, Streams};
 pub(crate) use command::StreamCommand;
 pub(crate) use read::StreamQuery;
 pub(crate) use state::StreamsState;
+pub use state::name_of_copy;
 pub(crate) use tally::Tally;

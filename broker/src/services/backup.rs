@@ -25,6 +25,7 @@ mod pace;
 mod restore;
 mod settings;
 mod sieve;
+mod stream_names;
 mod streams;
 mod survivors;
 
@@ -60,6 +61,7 @@ use sieve::Sieve;
 use std::io::{self, Write};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use stream_names::StreamNames;
 use tokio::runtime::Handle;
 use tokio::sync::{Mutex, mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
@@ -292,6 +294,7 @@ impl Source {
         let (node, mut is_written) = (&self.node, false);
         let commit = || self.runtime.block_on(commit_everywhere(node, self.membership.as_ref())).map_err(failed);
         let id = random_number().map_err(failed)?;
+        let mut streams = self.stream_names();
         node.retain.snapshot(&mut |before| {
             let at_millis = node.clock.wall().0;
             let (_, unconfirmed) = commit()?;
@@ -302,6 +305,7 @@ impl Source {
             let mut sieve = Sieve {
                 deletions: deleted_data::records(self.store.view()),
                 groups: node.inbox.lineages(),
+                streams: std::mem::take(&mut streams),
                 may_lag: false,
             };
             // If the sessions are in several ranges, each one is read on the node that leads it.
@@ -334,6 +338,14 @@ impl Source {
             })
         })?;
         Ok(is_written)
+    }
+
+    /// Reads which stream has each name now, from the ranges that answer.
+    fn stream_names(&self) -> StreamNames {
+        if !self.with_streams {
+            return StreamNames::default();
+        }
+        StreamNames::new(self.runtime.block_on(self.node.inbox.streams().catalog(None, !self.without_quorum)))
     }
 
     fn head(&self, id: String, at_millis: u64, unconfirmed: Vec<String>) -> Head {
@@ -394,7 +406,7 @@ impl Source {
         };
         retained.each(&mut |tenant, message: Message| add(&Record::Retained { tenant, message: Box::new(message) }))?;
         let mut add_session = |mut part: Record| {
-            if matches!(&part, Record::Stream(piece) if is_revived(&piece.stream)) || !sieve.passes(&part) {
+            if matches!(&part, Record::Stream(piece) if is_revived(&piece.stream)) || !sieve.passes(&mut part) {
                 return Visit::More;
             }
             match late.follow(&mut part).map(|missing| add(&missing)) {

@@ -308,7 +308,8 @@ impl StreamsState {
 
 /// Returns the name under which a replaced stream stays. Its last digit keeps all partitions in their ranges: each
 /// digit gives the hash other low bits, and these alone decide the range.
-fn name_of_copy(Stream { name, id, .. }: &Stream) -> String {
+#[must_use]
+pub fn name_of_copy(Stream { name, id, .. }: &Stream) -> String {
     let range = |name: &str| client_tag(partition_id(name, 0).as_str()) as usize % RANGES;
     let tag = (id.number(0) >> 6) & 0x0fff_ffff;
     let with = |digit: usize| format!("{name:.46}-replaced-{tag:07x}{digit}");

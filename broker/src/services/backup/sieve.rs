@@ -3,6 +3,7 @@
 //! A replica has such data if it lags, or for a moment after a recovery. A restore can't tell, because it assigns new
 //! numbers and ids.
 
+use super::stream_names::StreamNames;
 use crate::services::deleted_data;
 use backup_file::Record;
 use base_kv_api::RangeId;
@@ -18,15 +19,17 @@ pub(super) struct Sieve {
     pub(super) groups: Vec<RangeId>,
     /// Whether these replicas may lack committed changes.
     pub(super) may_lag: bool,
+    pub(super) streams: StreamNames,
 }
 
 impl Sieve {
-    /// Returns whether a record from the session store belongs in the backup.
-    pub(super) fn passes(&self, record: &Record) -> bool {
+    /// Returns whether a record from the session store belongs in the backup. May rename its stream.
+    pub(super) fn passes(&mut self, record: &mut Record) -> bool {
         match record {
             Record::Session(part) => !self.is_deleted(&part.client, part.number),
             Record::Will { client, number, .. } => !self.is_deleted(client, *number),
-            Record::Stream(_) | Record::Retained { .. } | Record::Setting { .. } => true,
+            Record::Stream(piece) => self.streams.admit(piece),
+            Record::Retained { .. } | Record::Setting { .. } => true,
         }
     }
 
@@ -75,7 +78,7 @@ mod tests {
         [OLD, COUNT].map(|number| {
             let client = ClientKey { tenant: TenantId::default(), client: ClientId::new("device").unwrap() };
             let part = SessionPart { client, number, state: None, subscriptions: Vec::new(), messages: Vec::new() };
-            sieve.passes(&Record::Session(Box::new(part)))
+            sieve.passes(&mut Record::Session(Box::new(part)))
         })
     }
 

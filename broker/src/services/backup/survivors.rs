@@ -157,6 +157,7 @@ impl Source {
         let (node, id) = (&self.node, random_number().map_err(failed)?);
         let division = own_division(node, &self.host.readable_replicas(SESSIONS).ok_or_else(replacing)?);
         let division = division.ok_or_else(|| failed("this node has found no replica of the sessions"))?;
+        let streams = self.stream_names();
         let listings = self.runtime.block_on(self.listings()).ok_or_else(replacing)?;
         let (mut chosen, missing_ranges) = choose(division.ranges(), &listings).map_err(|unlisted| {
             let name = self.membership.as_ref().map_or_else(|| unlisted.to_string(), |it| it.status.name_of(unlisted));
@@ -168,6 +169,7 @@ impl Source {
         let mut sieve = Sieve {
             deletions: deleted_data::records(self.store.view()),
             groups: groups_of(&chosen, &listings),
+            streams,
             may_lag: true,
         };
         let own = chosen.remove(&node.run.node).unwrap_or_default();
