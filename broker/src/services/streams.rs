@@ -35,6 +35,10 @@ const TRIM_EVERY: Duration = Duration::from_millis(500);
 /// Maximum number of streams of a tenant, and of the cluster.
 const OF_TENANT_MAX: usize = 64;
 const STREAMS_MAX: usize = 1024;
+/// Maximum number of copies of a tenant, and of the cluster. Copies are the streams without filters. An import makes
+/// one of a stream for each archive, so 24 for eight ranges with three replicas.
+const COPIES_OF_TENANT_MAX: usize = 24 * OF_TENANT_MAX;
+const COPIES_MAX: usize = 4096;
 /// The definition of a deleted stream stays for ten minutes. Once the cluster has [`STREAMS_MAX`] definitions, only a
 /// tenant with fewer than this many can add one.
 const DEFINITIONS_RESERVED: usize = 2 * OF_TENANT_MAX;
@@ -87,9 +91,10 @@ pub(super) fn number_from(text: &str) -> u64 {
     digest(&SHA256, text.as_bytes()).as_ref().first_chunk().map_or(0, |start| u64::from_le_bytes(*start))
 }
 
-/// Refuses a new stream if there are too many. Deleted streams count only against their own tenant.
+/// Refuses a new stream if there are too many. Deleted streams count only against their own tenant, and copies have
+/// [their own limit](check_copy_count).
 fn check_count(catalog: &Catalog, tenant: &TenantId) -> Result<(), AskError> {
-    let all = || catalog.streams.values().map(|view| &view.stream);
+    let all = || catalog.streams.values().map(|view| &view.stream).filter(|stream| !stream.settings.filters.is_empty());
     let own = || all().filter(|stream| stream.tenant == *tenant);
     let exists = |stream: &&Stream| stream.stage != Stage::Deleted;
     if own().filter(exists).count() >= OF_TENANT_MAX || all().filter(exists).count() >= STREAMS_MAX {
@@ -97,6 +102,19 @@ fn check_count(catalog: &Catalog, tenant: &TenantId) -> Result<(), AskError> {
     }
     if all().count() >= STREAMS_MAX && own().count() >= DEFINITIONS_RESERVED {
         return Err(refused("the tenant has deleted too many streams in the last ten minutes; try again later"));
+    }
+    Ok(())
+}
+
+/// Refuses a new copy of a stream if there are too many.
+pub(super) fn check_copy_count(catalog: &Catalog, tenant: &TenantId) -> Result<(), AskError> {
+    let is_copy = |stream: &&Stream| stream.stage != Stage::Deleted && stream.settings.filters.is_empty();
+    let all = || catalog.streams.values().map(|view| &view.stream).filter(is_copy);
+    if all().filter(|copy| copy.tenant == *tenant).count() >= COPIES_OF_TENANT_MAX || all().count() >= COPIES_MAX {
+        return Err(AskError::conflict(format!(
+            "a tenant can have {COPIES_OF_TENANT_MAX} copies of streams, and a cluster {COPIES_MAX}; delete some, and \
+             repeat the command"
+        )));
     }
     Ok(())
 }
@@ -173,6 +191,9 @@ impl StreamService {
         let settings = wanted.apply(old.settings.clone()).map_err(refused)?;
         if (settings.key, settings.partitions) != (old.settings.key, old.settings.partitions) {
             return Err(refused("the key and the number of partitions never change; create another stream instead"));
+        }
+        if old.settings.filters.is_empty() && !settings.filters.is_empty() {
+            check_count(&catalog, tenant)?;
         }
         let new = Stream { revision: old.revision + 1, settings, ..old.clone() };
         if new.settings.max_bytes > old.settings.max_bytes {
@@ -594,17 +615,49 @@ mod tests {
         assert_eq!(service.node.inbox.streams().definitions(None).await, Ok(vec![old]));
     }
 
+    fn add(catalog: &mut Catalog, (tenant, number): (&TenantId, usize), stage: Stage, settings: Settings) {
+        let (tenant, name) = (tenant.clone(), number.to_string());
+        let stream =
+            Stream { tenant: tenant.clone(), name: name.clone(), id: StreamId::new(1), revision: 1, stage, settings };
+        let (groups, details) = Default::default();
+        let view = StreamView { stream, partitions: 0, messages: 0, bytes: 0, oldest: None, groups, details };
+        catalog.streams.insert((tenant, name), view);
+    }
+
+    #[test]
+    fn copies_have_a_limit_of_their_own() {
+        let [busy, quiet] = ["busy", "quiet"].map(|name| TenantId::new(name).unwrap());
+        let mut catalog = Catalog::default();
+        let limits = [(0..COPIES_OF_TENANT_MAX, [false, true]), (COPIES_OF_TENANT_MAX..COPIES_MAX, [false, false])];
+        for (numbers, has_room) in limits {
+            for number in numbers {
+                add(&mut catalog, (&busy, number), Stage::Open, Settings::default());
+            }
+            assert_eq!([&busy, &quiet].map(|tenant| check_copy_count(&catalog, tenant).is_ok()), has_room);
+            assert!(check_count(&catalog, &busy).is_ok());
+        }
+    }
+
+    #[tokio::test]
+    async fn a_copy_gets_filters_only_within_the_limit_of_streams() {
+        let (_cluster, service, stream) = begin().await;
+        let streams = service.node.inbox.streams();
+        for number in 0..OF_TENANT_MAX {
+            let settings = if number == 0 { Settings::default() } else { stream.settings.clone() };
+            let (name, id) = (number.to_string(), StreamId::new(number as u64));
+            streams.define(&Stream { name, id, settings, ..stream.clone() }).await.unwrap();
+        }
+        let error = service.change(&stream.tenant, "0", &topics("new")).await.unwrap_err();
+        assert!(error.to_string().contains("64 streams"), "{error}");
+    }
+
     #[test]
     fn deleted_streams_count_only_against_their_own_tenant() {
         let [busy, quiet] = ["busy", "quiet"].map(|name| TenantId::new(name).unwrap());
         let mut catalog = Catalog::default();
         for number in 0..STREAMS_MAX {
             assert!(check_count(&catalog, &busy).is_ok());
-            let new = successor(&catalog, (&busy, &number.to_string()), StreamId::new(1), Settings::default());
-            let stream = Stream { stage: Stage::Deleted, ..new };
-            let (groups, details) = Default::default();
-            let view = StreamView { stream, partitions: 0, messages: 0, bytes: 0, oldest: None, groups, details };
-            catalog.streams.insert((busy.clone(), number.to_string()), view);
+            add(&mut catalog, (&busy, number), Stage::Deleted, topics("#").new_stream().unwrap());
         }
         assert_eq!([&busy, &quiet].map(|tenant| check_count(&catalog, tenant).is_ok()), [false, true]);
     }

@@ -4,7 +4,7 @@
 //! follow from the number of the backup, so a repeated request or restore finds them again.
 
 use super::Backups;
-use crate::services::streams::{existing, id_from, number_from, successor};
+use crate::services::streams::{check_copy_count, existing, id_from, number_from, successor};
 use base_types::TenantId;
 use futures_util::future::try_join_all;
 use inbox_store::Catalog;
@@ -105,6 +105,7 @@ impl Backups {
             )));
         };
         if free.name != saved.name {
+            check_copy_count(&catalog, &saved.tenant)?;
             warn!(
                 stream = saved.name,
                 "the stream {} exists, so that of the backup is restored as {}", saved.name, free.name

@@ -1,7 +1,7 @@
 //! Imports the streams in an archive as copies named `NAME-archived-TAG`, with their offsets and the positions of their
 //! groups. So a repeated import adds nothing.
 
-use super::{StreamService, existing, id_from, number_from, successor};
+use super::{StreamService, check_copy_count, existing, id_from, number_from, successor};
 use management::AskError;
 use stream_api::{Piece, Settings, Stage, Stream, StreamId};
 
@@ -27,6 +27,7 @@ impl StreamService {
                 }
                 Err(_) if pieces.iter().all(|piece| piece.records.is_empty()) => continue,
                 Err(_) => {
+                    check_copy_count(&catalog, &archived.tenant)?;
                     // Without filters, the copy gets no new messages.
                     let settings = Settings { filters: Vec::new(), ..archived.settings.clone() };
                     successor(&catalog, (&archived.tenant, &name), id, settings)
