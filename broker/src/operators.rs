@@ -274,7 +274,7 @@ impl Nodes {
             Balancer(named) => self.balancer(&named)?,
             ChangeBalancer { named, enabled, options } => self.change_balancer(&named, enabled, options).await?,
 
-            Surveys(named) => self.surveys(&named).await,
+            Surveys(named) => self.dry_run(&named).await,
             OwnSurveys(named) => self.own_surveys(&named).await,
             Recover(range) => self.recover(range, Purpose::Recovery).await?,
             RecoverOwn(range) => self.recover_own(range, Purpose::Recovery).await?,

@@ -229,8 +229,8 @@ fn lost(at_most: Option<u64>, probably: Option<u64>) -> String {
     match (at_most, probably) {
         (Some(0), _) => "nothing that was acknowledged is lost".to_owned(),
         (_, Some(count)) => format!(
-            "up to {count} acknowledged writes may be lost, or more if the missing nodes went on after this node had lost \
-             contact with them"
+            "up to {count} acknowledged writes may be lost, or more if the missing nodes went on after the survivor had \
+             lost contact with them"
         ),
         (Some(count), None) => format!("up to {count} acknowledged writes may be lost"),
         (None, None) => "an unknown number of acknowledged writes may be lost".to_owned(),

@@ -70,6 +70,19 @@ impl Nodes {
         Surveys { ranges, backs_up_without_quorum: true }
     }
 
+    /// Like [`Self::surveys`], with the loss that the node of each range's most advanced replica estimates. A replica
+    /// that lags knows neither the size of the Raft log nor the latest write rate.
+    pub(super) async fn dry_run(&self, named: &Named) -> Surveys {
+        let mut surveys = self.surveys(named).await;
+        let source = |range: &RangeSurvey| Some((other_estimator(range)?, range.store.clone()));
+        let sources: BTreeSet<_> = surveys.ranges.iter().filter_map(source).collect();
+        let answers = join_all(sources.iter().map(|(node, store)| self.surveys_of(*node, store))).await.concat();
+        for range in surveys.ranges.iter_mut().filter(|range| other_estimator(range).is_some()) {
+            take_estimate(range, &answers);
+        }
+        surveys
+    }
+
     /// Returns the surveys of the ranges of a store that have a replica on another node; none if it does not answer.
     async fn surveys_of(&self, node: NodeId, store: &str) -> Vec<RangeSurvey> {
         let question = ask::OwnSurveys(Named { store_name: store.to_owned(), ..Named::default() });
@@ -452,6 +465,25 @@ fn is_stopped_voter(landscape: &Landscape, member: &Member) -> bool {
     member.votes && left && matches!(member.answer, Answer::Unreachable)
 }
 
+/// Returns the node that has to estimate the loss of a recovery, if a loss is possible and that is another node.
+fn other_estimator(range: &RangeSurvey) -> Option<NodeId> {
+    let may_lose = range.refusal.is_none() && range.lost_at_most != Some(0);
+    let node = range.survivor_node.as_ref().filter(|_| may_lose && range.survivor_here == Some(false))?;
+    node_id(node).ok()
+}
+
+/// Replaces the estimated loss of `range` by the one that its survivor's node gives in `answers`. Without that answer,
+/// the loss is unknown.
+fn take_estimate(range: &mut RangeSurvey, answers: &[RangeSurvey]) {
+    let survivors = answers.iter().find(|it| {
+        let is_by_survivor = it.survivor_here == Some(true) && it.survivor == range.survivor;
+        is_by_survivor && it.store == range.store && it.range == range.range
+    });
+    range.lost_at_most = survivors.and_then(|it| it.lost_at_most);
+    range.lost_probably = survivors.and_then(|it| it.lost_probably);
+    range.last_change_millis = survivors.and_then(|it| it.last_change_millis).or(range.last_change_millis);
+}
+
 /// Returns an evicted node that still runs and has a voter of the range, if there is one. This voter still takes part
 /// in elections.
 fn evicted_voter(landscape: &Landscape, survey: &Survey) -> Option<NodeId> {
@@ -496,6 +528,32 @@ mod tests {
         assert!(is_recreation(&report, recreated, first) && is_recreation(&report, recovered, first));
         assert!(!is_recreation(&report, recreated, recreated), "a damaged replica");
         assert!(!is_recreation(&report, recreated, recovered), "an undone recovery");
+    }
+
+    #[test]
+    fn the_loss_of_a_dry_run_is_the_estimate_of_the_most_advanced_replica() {
+        let survey = |store: &str, is_here, lost: u64| RangeSurvey {
+            store: store.to_owned(),
+            range: "0@1.1".to_owned(),
+            survivor: Some("4.1".to_owned()),
+            survivor_node: Some(NodeId(4).to_string()),
+            survivor_here: Some(is_here),
+            lost_at_most: Some(lost * 10),
+            lost_probably: Some(lost),
+            last_change_millis: Some(lost),
+            ..RangeSurvey::default()
+        };
+        let mut lagging = survey("dist", false, 8);
+        assert_eq!(other_estimator(&lagging), Some(NodeId(4)));
+        assert_eq!(other_estimator(&survey("dist", true, 8)), None);
+        assert_eq!(other_estimator(&survey("dist", false, 0)), None, "nothing is lost");
+
+        let other_range = RangeSurvey { range: "8@1.1".to_owned(), ..survey("dist", true, 1) };
+        let answers = [other_range, survey("inbox", true, 2), survey("dist", false, 3), survey("dist", true, 59)];
+        take_estimate(&mut lagging, &answers);
+        assert_eq!(lagging, survey("dist", false, 59));
+        take_estimate(&mut lagging, &answers[..3]);
+        assert_eq!((lagging.lost_at_most, lagging.lost_probably), (None, None), "the survivor does not answer");
     }
 
     #[test]

@@ -37,8 +37,8 @@ pub struct RangeSurvey {
     /// Maximum number of acknowledged writes that a recovery would lose; `null` if it is not known. It grows with time,
     /// because the missing nodes may have gone on without this one.
     pub lost_at_most: Option<u64>,
-    /// Estimate of the acknowledged writes that a recovery would lose if the missing nodes stopped when this node last
-    /// heard from them; `null` if it is not known.
+    /// Estimate of the acknowledged writes that a recovery would lose if the missing nodes stopped when the survivor
+    /// last heard from them; `null` if it is not known.
     pub lost_probably: Option<u64>,
     /// Time of the last surviving change to users, tokens, bans and settings, in milliseconds since 1970. Present only
     /// if later ones may be lost.
