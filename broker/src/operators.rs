@@ -286,7 +286,10 @@ impl Nodes {
             PromoteRegion { name, is_dry_run } => self.promote_region(&name, is_dry_run).await?,
             DeferWills => self.defer_wills().await?,
             Recoveries => self.recoveries().await?,
-            AcknowledgeLoss => editor.edit("acknowledge a loss", |draft| Ok(losses::acknowledge(draft))).await?,
+            AcknowledgeLoss => {
+                self.metadata.wait_for_assessment().await?;
+                editor.edit("acknowledge a loss", |draft| Ok(losses::acknowledge(draft))).await?
+            },
             Archives => self.archives().await?,
             ArchivedMessages(part) => self.archived_messages(&part).await?,
             JoinOtherCluster => self.join_other_cluster().await?,

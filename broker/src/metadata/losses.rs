@@ -3,25 +3,27 @@
 //! The epoch of the range proves that it was recovered, and the [`Assessment`] names the last epoch that a node has
 //! examined. So if a node is interrupted before it has committed its assessment, that work is still visibly due.
 
-use super::{CHECK_INTERVAL, Metadata, STORE};
+use super::{CHECK_INTERVAL, Metadata, RETRY_DELAY, STORE};
 use base_kv_api::RangeId;
 use base_kv_api::balance::Role;
 use base_kv_api::recovery::RecoveryReport;
 use base_types::{TenantId, WallMs};
-use management::Condition;
 use management::model::{AcknowledgedLoss, Alarm, later_changes_lost};
 use management::words::instant;
+use management::{AskError, Condition};
 use metadata_store::{Author, ChangeError, Draft, Key, LOG_FORMAT, Row, Table, Tables};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 use tracing::debug;
 
 /// Time for which the leader leaves the assessment to the node that has the report of the recovery.
 const REPORTER_WAIT: Duration = Duration::from_secs(30);
+/// Maximum time for which an acknowledgement waits for the assessment of the last recovery.
+const ASSESSMENT_WAIT: Duration = Duration::from_secs(10);
 
 /// Value of the only row in [`Table::Losses`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -65,6 +67,38 @@ struct Evidence {
     is_lossless: bool,
     began_empty: bool,
     surviving: Surviving,
+}
+
+/// State of the assessment in this node's replica.
+#[derive(Clone, Copy)]
+struct Progress {
+    assessment: Assessment,
+    /// The range, unless its tables are not imported yet. Nothing is assessed before the import.
+    range: Option<RangeId>,
+}
+
+impl Progress {
+    /// Returns the range if its recovery has yet to be assessed.
+    fn due(self) -> Option<RangeId> {
+        self.range.filter(|range| range.recovered_at().is_some() && range.epoch > self.assessment.epoch)
+    }
+}
+
+/// Waits until no assessment is due. `look` also returns whether the replica has caught up, because one that has not
+/// may know nothing of a recovery. An alarm that it does know can be acknowledged without quorum.
+async fn wait_until_assessed<F: Future<Output = (bool, Progress)>>(look: impl Fn() -> F) -> Result<(), AskError> {
+    let assessed = async move {
+        loop {
+            let (is_current, progress) = look().await;
+            if progress.due().is_none() && (is_current || progress.assessment.loss.is_some()) {
+                return;
+            }
+            sleep(RETRY_DELAY).await;
+        }
+    };
+    let why = "this node can't tell yet whether a recovery has lost changes, because it has no quorum or the cluster \
+               is still examining the recovery; try again";
+    timeout(ASSESSMENT_WAIT, assessed).await.map_err(|_| AskError::Failed(why.to_owned()))
 }
 
 fn key() -> Key {
@@ -133,13 +167,26 @@ impl Metadata {
         is_imported_later && self.last_change().is_some() && !self.host.sealed_at(report).is_ok_and(was_impossible)
     }
 
+    fn progress(&self) -> Progress {
+        let assessment = Assessment::of(self.view().cached_row(&key()));
+        Progress { assessment, range: self.range.id().filter(|_| self.view().head().is_some()) }
+    }
+
+    /// Waits until the last recovery has raised its alarm, or is known to need none. Call it before [`acknowledge`].
+    pub(crate) async fn wait_for_assessment(&self) -> Result<(), AskError> {
+        wait_until_assessed(|| self.current_progress()).await
+    }
+
+    /// Returns whether this node could catch up, and the progress after that attempt.
+    async fn current_progress(&self) -> (bool, Progress) {
+        (self.store.catch_up().await, self.progress())
+    }
+
     /// Commits an assessment of each recovery. Never returns.
     pub(super) async fn assess_recoveries(&self) {
         let mut due_since = None;
         loop {
-            let assessed = Assessment::of(self.view().cached_row(&key())).epoch;
-            let due = self.range.id().filter(|range| range.recovered_at().is_some() && range.epoch > assessed);
-            if let Some((range, head)) = due.zip(self.view().head()) {
+            if let Some((range, head)) = self.progress().due().zip(self.view().head()) {
                 let waited = due_since.get_or_insert_with(Instant::now).elapsed();
                 if let Err(error) = self.assess(range, head.imported, waited).await {
                     debug!(%error, "can't record yet what the recovery of the route store may have lost");
@@ -236,6 +283,26 @@ mod tests {
         let lossless = Evidence { is_lossless: true, ..unimported };
         assert_eq!(assess(Assessment::default(), lossless).loss, None);
         assert!(assess(Assessment::default(), Evidence { before: recovered(400), ..lossless }).loss.is_some());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_acknowledgement_waits_for_the_assessment_of_the_last_recovery() {
+        let unrecovered = Progress { assessment: Assessment::default(), range: Some(FIRST) };
+        let due = Progress { range: Some(recovered(2_000)), ..unrecovered };
+        let raised = Progress { assessment: due.assessment.including(recovered(2_000), IMPORTED, Some(LOSSY)), ..due };
+        let states = Mutex::new(vec![(true, raised), (true, due), (false, unrecovered)]);
+        assert_eq!(wait_until_assessed(|| std::future::ready(states.lock().pop().unwrap())).await, Ok(()));
+        assert!(states.lock().is_empty(), "the wait has ended before the alarm");
+
+        for (state, ends) in [
+            ((true, unrecovered), true),
+            ((false, raised), true),
+            ((false, unrecovered), false),
+            ((true, due), false),
+            ((true, Progress { range: Some(recovered(3_000)), ..raised }), false),
+        ] {
+            assert_eq!(wait_until_assessed(|| std::future::ready(state)).await.is_ok(), ends);
+        }
     }
 
     #[test]
