@@ -153,7 +153,7 @@ pub(super) static KINDS: &[Kind] = &[
         "revoke-while-cut-off",
         Access,
         revocations::while_cut_off,
-        &[("reads", &["queue", "stream"]), ("writes", &["nothing", "retained"])],
+        &[("reads", &["queue", "stream"]), ("writes", &["nothing", "retained", "in-flight"])],
     ),
     action("deny-subscription", Access, revocations::deny_subscription, &[]),
     action("deny-will", Access, revocations::deny_will, &[]),

@@ -1,9 +1,10 @@
 //! Revokes the access of clients that have subscriptions or wills. Nothing may pass on the old permission (P8).
 
 use super::access::{SPREADS, delay_route_store};
+use super::accounting::{Ledger, SETTLES};
 use super::faults::FaultKind;
 use super::site::{Site, TIMEOUT};
-use super::tenants::{PASSWORD, add_user, ask, login, request};
+use super::tenants::{PASSWORD, add_user, ask, login, request, topics};
 use crate::lab::findings::Breach;
 use crate::wire::{self, AckKind, Connect, Incoming, Level, Will};
 use crate::{Client, Message};
@@ -11,6 +12,7 @@ use serde_json::{Value, json};
 use std::cell::Cell;
 use std::collections::HashSet;
 use std::net::SocketAddr;
+use std::ops::Range;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 use std::{fs, io, thread};
@@ -83,6 +85,9 @@ fn remove_user(site: &mut Site<'_>, tenant: &str, user: &str) -> io::Result<()> 
 /// Removes, bans and restricts three users whose node is cut off, and then publishes a message. None of them may get it
 /// from its queue or from a stream when the node returns, or leave a retained message there.
 pub(super) fn while_cut_off(site: &mut Site<'_>) -> io::Result<()> {
+    if site.step.is("writes", "in-flight") {
+        return site.without_fault(deny_retries);
+    }
     site.without_fault(|site| {
         let (tenant, any, reads_stream) = (site.fresh_name(), site.draw_working()?, site.step.is("reads", "stream"));
         // A node that was declared dead soon disconnects its clients, so there is no time for an election.
@@ -153,6 +158,76 @@ pub(super) fn while_cut_off(site: &mut Site<'_>) -> io::Result<()> {
         }
         Ok(())
     })
+}
+
+/// Kills the node of a QoS 2 publisher amid a burst, and denies the topics before the publisher retries. A retry may be
+/// refused, but an acknowledged one must be queued and retained (P1).
+fn deny_retries(site: &mut Site<'_>) -> io::Result<()> {
+    const COUNT: u16 = 300;
+    let ledger = Ledger::open(site)?;
+    ledger.fetch(site, "data/#")?;
+    // A crash need not interrupt a message, so there are two.
+    for (node, first) in site.draw_members(2).into_iter().zip([1, 1 + COUNT]) {
+        let (id, numbers, mqtt) = (format!("writer-{first}"), first..first + COUNT, site.cluster.mqtt(node));
+        let mut writer = connect(site, mqtt, &ledger.tenant, Connect::persistent(Level::V5, &id))?;
+        // Without PUBREL, all packet ids stay in use, as if the crash had swallowed each PUBREC.
+        writer.be_silent();
+        // An election may end the connection early. `Site::retry` would return too late for the crash.
+        if send_retained(&mut writer, numbers.clone(), false).is_ok() {
+            _ = writer.wait("a PUBREC", |incoming| matches!(incoming, Incoming::Ack(..)).then_some(()));
+        }
+        site.strike(FaultKind::Kill, node, site.tolerable(TIMEOUT))?;
+        let rules = json!([{"name": id, "acl": {"all": ["other"]}}]);
+        ask(site, format!("POST /api/v1/users/import?tenant={}", ledger.tenant), rules)?;
+        site.end_fault()?;
+        site.until_healthy()?;
+
+        let name = format!("{}/{id}", ledger.tenant);
+        let acknowledged = site.retry(move |mqtt, _| {
+            let resume = Connect { login: Some((&name, PASSWORD)), ..Connect::persistent(Level::V5, &id) };
+            repeat_retained(Client::connect(mqtt, &resume)?, numbers)
+        })?;
+        site.note(format!("  {} of {COUNT} denied retries were acknowledged", acknowledged.len()));
+        site.require(Breach::Lost, SETTLES, |site| {
+            let retained = topics(site, &ledger.tenant, "retained")?;
+            let missing = acknowledged.iter().filter(|number| !retained.contains(&format!("data/{number}"))).count();
+            Ok((missing > 0).then(|| format!("{missing} denied retries were acknowledged, but are not retained")))
+        })?;
+        ledger.owed().extend(acknowledged);
+        // With the first filter, the retained messages would hide a gap in the queue.
+        ledger.collect(site, "other", "denied retries")?;
+    }
+    ledger.close(site)
+}
+
+/// Sends a retained QoS 2 message for each packet id. Pauses keep the broker from storing them all in one write.
+fn send_retained(writer: &mut Client, mut packet_ids: Range<u16>, dup: bool) -> io::Result<()> {
+    packet_ids.try_for_each(|packet_id| {
+        let (topic, payload, mut packet) = (format!("data/{packet_id}"), packet_id.to_string(), Vec::new());
+        let (topic, payload) = (topic.as_bytes(), payload.as_bytes());
+        wire::publish(&mut packet, Level::V5, &wire::Publish { dup, qos: 2, retain: true, packet_id, topic, payload });
+        thread::sleep(Duration::from_micros(300));
+        writer.send(&packet)
+    })
+}
+
+/// Repeats the messages of [`send_retained`], and returns the numbers of the acknowledged ones.
+fn repeat_retained(mut writer: Client, packet_ids: Range<u16>) -> io::Result<Vec<u64>> {
+    let (mut acknowledged, mut open) = (Vec::new(), packet_ids.len());
+    writer.be_silent();
+    // The broker may also refuse a message by ending the connection, but it must not hang.
+    _ = send_retained(&mut writer, packet_ids, true);
+    let answered = writer.wait("a PUBREC", |incoming| {
+        if let Incoming::Ack(AckKind::PubRec, packet_id, code) = *incoming {
+            acknowledged.extend((code < 0x80).then_some(u64::from(packet_id)));
+            open -= 1;
+        }
+        (open == 0).then_some(())
+    });
+    match answered {
+        Err(error) if error.kind() == io::ErrorKind::TimedOut => Err(error),
+        _ => Ok(acknowledged),
+    }
 }
 
 /// Denies a subscription, but not its topic. Neither a connected client nor one that returns may keep it.

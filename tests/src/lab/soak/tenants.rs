@@ -39,6 +39,13 @@ pub(super) fn ask(site: &mut Site<'_>, line: String, body: Value) -> io::Result<
     site.retry(move |_, api| request(api, &line, &body))
 }
 
+/// Returns the topics of a tenant's first 1,000 messages at an API path, such as `retained`.
+pub(super) fn topics(site: &mut Site<'_>, tenant: &str, path: &str) -> io::Result<Vec<String>> {
+    let page = ask(site, format!("GET /api/v1/{path}?filter=%23&limit=1000&tenant={tenant}"), Value::Null)?;
+    let messages = page["messages"].as_array().into_iter().flatten();
+    Ok(messages.filter_map(|message| message["topic"].as_str()).map(str::to_owned).collect())
+}
+
 /// Adds the user `device` to a tenant.
 pub(super) fn add_user(site: &mut Site<'_>, tenant: &str) -> io::Result<()> {
     let users = json!([{"name": "device", "password": PASSWORD, "isRandom": true}]);
