@@ -209,11 +209,11 @@ pub(super) fn recover_one_store(site: &mut Site<'_>) -> io::Result<()> {
     if site.setup.is("balancers", "bifromq") {
         return Ok(());
     }
+    if !site.step.is("store", "dist") && site.step.is("missed", "deletion") {
+        return site.without_fault(revivals::revive_deleted_tenant);
+    }
     if site.step.is("store", "retain") {
         return site.without_fault(archives::miss_two_recoveries);
-    }
-    if site.step.is("store", "inbox") && site.step.is("missed", "deletion") {
-        return site.without_fault(revivals::revive_deleted_tenant);
     }
     if site.step.is("store", "inbox") && site.step.is("missed", "departure") {
         return site.without_fault(groups::end_revived_session);
