@@ -130,7 +130,12 @@ pub(super) static KINDS: &[Kind] = &[
     action("restart-all", Maintenance, maintenance::restart_all, &[("gap", &["0", "2", "10"])]),
     action("rebalance", Maintenance, maintenance::rebalance, &[HOW]),
     action("backup", Disasters, disasters::back_up, &[HOW]),
-    action("restore-sessions", Disasters, disasters::restore_sessions, &[("of", &["clients", "group"]), HOW]),
+    action(
+        "restore-sessions",
+        Disasters,
+        disasters::restore_sessions,
+        &[("of", &["clients", "group", "survivors"]), HOW],
+    ),
     action(
         "restore-cluster",
         Disasters,

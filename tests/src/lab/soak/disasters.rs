@@ -50,6 +50,9 @@ pub(super) fn restore_sessions(site: &mut Site<'_>) -> io::Result<()> {
     if site.step.is("of", "group") {
         return groups::restore_left_jobs(site);
     }
+    if site.step.is("of", "survivors") {
+        return site.without_fault(revivals::restore_from_survivors);
+    }
     let (file, _) = latest_backup(site)?;
     site.carry_out(&["restore", &file, "--only", "sessions:lab-*-away-*", "--only", "sessions:lab-*-stay-*"], &[])
 }

@@ -1,5 +1,5 @@
-//! Recovers one store from a lagging replica, so that data returns after its removal. The other stores lose
-//! nothing, and neither do the session ranges of which the lagging node has no replica.
+//! Recovers or backs up a lagging replica, so that data returns after its removal. A recovery affects one store, and
+//! spares the session ranges of which the lagging node has no replica.
 
 use super::accounting::SETTLES;
 use super::archives::{LAG, spread_replicas};
@@ -55,6 +55,14 @@ impl Lagging {
         Ok(Some(Self { node, client: client.unwrap_or_else(|| "device".to_owned()) }))
     }
 
+    /// Kills the node when it has all changes so far.
+    fn begin(&self, site: &mut Site<'_>) -> io::Result<()> {
+        streams::until_replicated(site)?;
+        site.note(format!("  host {} begins to lag", self.node + 1));
+        site.load.fault();
+        site.cluster.kill(self.node)
+    }
+
     /// Runs `missed` while the node is down. Then kills the other nodes, recovers the step's store on this one, and
     /// starts the others again.
     pub(super) fn undo(
@@ -64,10 +72,7 @@ impl Lagging {
     ) -> io::Result<()> {
         bridge::check(site)?;
         let since = site.load.now().saturating_sub(LAG);
-        streams::until_replicated(site)?;
-        site.note(format!("  host {} begins to lag", self.node + 1));
-        site.load.fault();
-        site.cluster.kill(self.node)?;
+        self.begin(site)?;
         missed(site)?;
 
         let others = site.working();
@@ -100,6 +105,38 @@ pub(super) fn revive_deleted_tenant(site: &mut Site<'_>) -> io::Result<()> {
         _ => &["retained kept/new"],
     };
     check_new_tenant(site, &tenant, &lagging.client, kept)
+}
+
+/// Makes a backup without quorum, while the only replica of a range has missed the deletion of a tenant and the reuse
+/// of its name. The other replicas then return, so nothing is lost. Deletes the new tenant, and restores it.
+pub(super) fn restore_from_survivors(site: &mut Site<'_>) -> io::Result<()> {
+    // The backup needs a node without that range, and `RecoveryBalancer` would recover it.
+    if site.members.len() < 4 || site.setup.is("balancers", "bifromq") {
+        return Ok(());
+    }
+    let Some(lagging) = Lagging::draw(site, &partition_id(STREAM, SENSOR))? else { return Ok(()) };
+    let Some(mut lost) = spread_replicas(site, Division::Spread.range_of(&lagging.client))? else { return Ok(()) };
+    lost.retain(|node| *node != lagging.node);
+    let (tenant, file) = (add_old_tenant(site, &lagging.client)?, site.fresh_file());
+    lagging.begin(site)?;
+    reuse_name(site, &tenant)?;
+    streams::until_replicated(site)?;
+
+    site.load.fault();
+    lost.iter().try_for_each(|node| site.cluster.kill(*node))?;
+    let current = site.draw_working()?;
+    site.launch(lagging.node)?;
+    site.until(TIMEOUT, |site| Ok(site.cluster.ranges(lagging.node).err().map(|error| error.to_string())))?;
+    site.until_dead(lost.len())?;
+    site.insist_at(current, &["backup", "create", &file, "--without-quorum"])?;
+    site.load.fault();
+    lost.iter().try_for_each(|node| site.launch(*node))?;
+    site.until_healthy()?;
+
+    site.insist(&["tenant", "delete", &tenant, "--yes"])?;
+    site.carry_out(&["restore", &file, "--tenant", &tenant], &[])?;
+    site.insist(&["tenant", "unset", &tenant, "Enabled"])?;
+    check_new_tenant(site, &tenant, &lagging.client, &["retained kept/new", "streamed kept/new"])
 }
 
 /// Adds a tenant in which a client has queued, retained and streamed messages, and returns its name.

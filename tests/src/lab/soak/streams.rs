@@ -143,15 +143,15 @@ pub(super) fn read_through_undone_recovery(
     ledger.close(site).map(|()| node)
 }
 
-/// Waits until all replicas have applied the changes so far, so that a recovery at any node keeps them.
+/// Waits until all working nodes have applied the changes so far, so that a recovery at any of them keeps these.
 pub(super) fn until_replicated(site: &mut Site<'_>) -> io::Result<()> {
     let mut first: Option<Vec<Range>> = None;
     site.until(TIMEOUT, |site| {
-        let replicas = match site.members.iter().map(|node| site.cluster.ranges(*node)).collect::<io::Result<Vec<_>>>()
-        {
-            Ok(replicas) => replicas.concat(),
-            Err(error) => return Ok(Some(error.to_string())),
-        };
+        let replicas =
+            match site.working().iter().map(|node| site.cluster.ranges(*node)).collect::<io::Result<Vec<_>>>() {
+                Ok(replicas) => replicas.concat(),
+                Err(error) => return Ok(Some(error.to_string())),
+            };
         let first = first.get_or_insert_with(|| replicas.clone());
         let lagging = replicas.iter().find(|replica| {
             first.iter().any(|it| it.store == replica.store && it.id == replica.id && it.applied > replica.applied)
