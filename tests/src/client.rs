@@ -18,6 +18,8 @@ pub struct Client<S = TcpStream> {
     messages: VecDeque<Message>,
     last_packet_id: u16,
     session_present: bool,
+    /// Reason code of the broker's DISCONNECT.
+    disconnect_reason: Option<u8>,
     /// Selects the packets that the client answers.
     answers: fn(&Incoming<'_>) -> bool,
 }
@@ -222,21 +224,20 @@ impl<S: Read + Write> Client<S> {
     /// # Errors
     /// The broker does not close the connection in time.
     pub fn closed(&mut self) -> io::Result<Option<u8>> {
-        let mut code = None;
         let start = Instant::now();
         loop {
-            self.take(|incoming| {
-                if let Incoming::Disconnect(of) = incoming {
-                    code = Some(*of);
-                }
-                None::<()>
-            })?;
+            self.take(|_| None::<()>)?;
             match self.read("the end of the connection", start) {
                 Ok(()) => {}
                 Err(error) if error.kind() == io::ErrorKind::TimedOut => return Err(error),
-                Err(_) => return Ok(code),
+                Err(_) => return Ok(self.disconnect_reason),
             }
         }
+    }
+
+    /// Returns whether the broker has ended the connection with Server busy, as it does if it can't store a message.
+    pub fn was_too_busy(&self) -> bool {
+        self.disconnect_reason == Some(0x89)
     }
 
     fn unconnected(stream: S, connect: &Connect<'_>) -> Self {
@@ -244,6 +245,7 @@ impl<S: Read + Write> Client<S> {
             stream,
             level: connect.level,
             unread: Vec::new(),
+            disconnect_reason: None,
             messages: VecDeque::new(),
             last_packet_id: 0,
             session_present: false,
@@ -287,6 +289,9 @@ impl<S: Read + Write> Client<S> {
         while let Some((first, body, length)) = wire::split(&self.unread)? {
             let incoming = wire::parse(self.level, first, body)?;
             let result = found(&incoming);
+            if let Incoming::Disconnect(reason) = incoming {
+                self.disconnect_reason = Some(reason);
+            }
             if let Incoming::Publish(publish) = &incoming {
                 let text = |bytes| String::from_utf8_lossy(bytes).into_owned();
                 self.messages.push_back(Message {
@@ -319,9 +324,10 @@ impl<S: Read + Write> Client<S> {
             }
             match self.stream.read(&mut chunk) {
                 Ok(0) => {
+                    let reason = self.disconnect_reason.map(|code| format!(" with {code:#04x}")).unwrap_or_default();
                     return Err(io::Error::new(
                         io::ErrorKind::UnexpectedEof,
-                        format!("the broker closed the connection instead of sending {what}"),
+                        format!("the broker closed the connection{reason} instead of sending {what}"),
                     ));
                 }
                 Ok(count) => {

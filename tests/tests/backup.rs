@@ -63,13 +63,17 @@ impl Load {
 
     /// Publishes each number to `numbers/PUBLISHER`, and as the retained message of `last/PUBLISHER`.
     fn publish(&self, to: SocketAddr, publisher: usize) -> io::Result<()> {
-        let mut client = Client::connect(to, &Connect::clean(Level::V5, &format!("publisher-{publisher}")))?;
-        let mut number = 0;
+        let connect = || Client::connect(to, &Connect::clean(Level::V5, &format!("publisher-{publisher}")));
+        let (mut client, mut number) = (connect()?, 0);
         while !self.stop.load(Ordering::Relaxed) {
             let text = number.to_string();
-            // While a store elects a leader, the node refuses messages.
-            while client.publish(&format!("numbers/{publisher}"), &text, 1, false)? >= 0x80 {}
-            while client.publish(&format!("last/{publisher}"), &text, 1, true)? >= 0x80 {}
+            for (topic, retain) in [(format!("numbers/{publisher}"), false), (format!("last/{publisher}"), true)] {
+                // After a long election, the node refuses the message, or asks the client to connect and send it again.
+                wait_until("the message is acknowledged", LIMIT, || match client.publish(&topic, &text, 1, retain) {
+                    Err(_) if client.was_too_busy() => connect().map(|new| client = new).map(|()| false),
+                    answer => answer.map(|code| code < 0x80),
+                })?;
+            }
             number += 1;
             self.acknowledged[publisher].store(number, Ordering::Relaxed);
         }
