@@ -331,6 +331,8 @@ impl Session {
         let (mut stored, mut live) = (Vec::new(), Vec::new());
         if let Some(inbox) = &mut self.inbox {
             for entry in std::mem::take(&mut inbox.puller.ready) {
+                // An earlier change of the rules may have denied the message.
+                inbox.puller.take_withheld(entry.seq);
                 if is_allowed(&entry.message.topic) || inbox.puller.withhold(&entry) {
                     inbox.puller.ready.push_back(entry);
                 } else {

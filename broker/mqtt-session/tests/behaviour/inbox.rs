@@ -359,6 +359,20 @@ fn a_waiting_redelivery_that_is_denied_frees_its_packet_identifier_once_it_is_re
     }
 }
 
+#[test]
+fn a_waiting_redelivery_is_sent_if_it_is_allowed_again() {
+    let mut rig = Rig::persistent(Version::V5, Attached { sent_upto: 2, ..fresh_inbox() });
+    rig.session.hold();
+    let (reserve, _) = commit(&rig.event(Event::Fetched(vec![entry(1, QoS::ExactlyOnce)])));
+    rig.event(Event::Committed(reserve.unwrap(), Ok(())));
+    for is_allowed in [false, true] {
+        assert!(rig.session.remove_denied(|_| is_allowed).0.is_empty());
+    }
+    let mut out = Vec::new();
+    rig.session.resume(rig.wall, &mut out);
+    assert_eq!(delivered(&out), [text(1, true)]);
+}
+
 fn expired(seq: u64, qos: QoS) -> Entry {
     let message = Message { expires_at: Some(WallMs(1)), ..(*message(&format!("m{seq}"))).clone() };
     Entry { message: Arc::new(message), ..entry(seq, qos) }
