@@ -207,8 +207,7 @@ async fn a_request_retains_nothing_for_a_tenant_that_was_disabled_while_the_node
 async fn a_request_stores_nothing_if_its_token_was_removed_while_the_node_was_behind() {
     let cluster = Cluster::start(2).await;
     let (member, tenant, is_removed) = (&cluster.members[0], TenantId::default(), AtomicBool::new(false));
-    member.to_inboxes.is_electing.store(true, Ordering::Relaxed);
-    let reads = member.to_inboxes.reads.load(Ordering::Relaxed);
+    let reads = begin_election(&cluster);
     let removed = AskError::Refused("the token is removed".to_owned());
     let check_token = || if is_removed.load(Ordering::Relaxed) { Err(removed.clone()) } else { Ok(()) };
     let message =
