@@ -89,7 +89,7 @@ fn no_local_is_an_error_for_a_shared_subscription() -> io::Result<()> {
     let mut client = Client::connect(node.mqtt(), &Connect::clean(Level::V5, "me"))?;
     // No Local on a shared subscription is a protocol error [MQTT-3.8.3-4].
     assert!(client.subscribe("$share/g/s", 1 | NO_LOCAL).is_err());
-    assert_eq!(client.closed()?, None, "the DISCONNECT must have arrived before, instead of the SUBACK");
+    assert_eq!(client.closed()?, Some(0x82), "the client gets a DISCONNECT instead of the SUBACK");
     Ok(())
 }
 
