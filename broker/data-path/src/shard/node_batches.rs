@@ -63,11 +63,11 @@ impl Shard {
         if nodes.is_empty() {
             return;
         }
-        if !self.outgoing.has_parcels() {
-            self.outgoing.oldest.set(Some(Instant::now()));
-        }
-        let mut batches = self.outgoing.batches.borrow_mut();
         for (node, target) in nodes.drain(..) {
+            if self.outgoing.oldest.get().is_none() {
+                self.outgoing.oldest.set(Some(Instant::now()));
+            }
+            let mut batches = self.outgoing.batches.borrow_mut();
             let index = batches.iter().position(|(to, _)| *to == node).unwrap_or_else(|| {
                 batches.push((node, NodeBatch::default()));
                 batches.len() - 1
@@ -75,7 +75,8 @@ impl Shard {
             let batch = &mut batches[index].1;
             batch.push(tenant, &target, message, Some(source));
             if batch.len() >= NODE_BATCH_BYTES {
-                self.node.other_nodes.send(&self.node, node, batch);
+                drop(batches);
+                self.send_batches();
             }
         }
         self.wake_flusher();
@@ -142,29 +143,42 @@ mod tests {
     use bytes::Bytes;
     use std::sync::Arc;
 
+    /// Packs a message with a payload of `bytes` for the second node of the cluster.
+    fn pack(shard: &Shard, cluster: &Cluster, bytes: usize) {
+        let source = PublisherConnection { connection: ConnectionOrder::default(), is_recent: false };
+        let message = Message {
+            topic: TopicName::new("t").unwrap(),
+            payload: vec![0; bytes].into(),
+            qos: QoS::AtLeastOnce,
+            retain: false,
+            properties: Bytes::new(),
+            expires_at: None,
+            publisher: None,
+        };
+        let mut to = vec![(cluster.members[1].node.run.node, BatchTarget::Subscribers)];
+        shard.pack(&TenantId::default(), &message, source, &mut to);
+    }
+
     #[tokio::test]
     async fn a_message_after_a_full_batch_does_not_count_as_late() {
         let cluster = Cluster::start(2).await;
         let shard = Shard::new(0, Arc::clone(&cluster.members[0].node));
-        let source = PublisherConnection { connection: ConnectionOrder::default(), is_recent: false };
-        let pack = |bytes| {
-            let message = Message {
-                topic: TopicName::new("t").unwrap(),
-                payload: vec![0; bytes].into(),
-                qos: QoS::AtLeastOnce,
-                retain: false,
-                properties: Bytes::new(),
-                expires_at: None,
-                publisher: None,
-            };
-            let mut to = vec![(cluster.members[1].node.run.node, BatchTarget::Subscribers)];
-            shard.pack(&TenantId::default(), &message, source, &mut to);
-        };
         // This message fills a batch, which is sent at once.
-        pack(NODE_BATCH_BYTES);
+        pack(&shard, &cluster, NODE_BATCH_BYTES);
         assert!(!shard.outgoing.has_parcels());
         let then = Instant::now();
-        pack(1);
+        pack(&shard, &cluster, 1);
         assert!(shard.outgoing.oldest.get() >= Some(then));
+    }
+
+    #[tokio::test]
+    async fn a_late_batch_is_dropped_even_if_it_becomes_full() {
+        let cluster = Cluster::start(2).await;
+        let node = &cluster.members[0].node;
+        let shard = Shard::new(0, Arc::clone(node));
+        pack(&shard, &cluster, 1);
+        shard.outgoing.oldest.set(Some(Instant::now() - 2 * node.confirmation.timeout()));
+        pack(&shard, &cluster, NODE_BATCH_BYTES);
+        assert_eq!(node.metrics.node().dropped.get(counters::NODE_AWAY), 2);
     }
 }
