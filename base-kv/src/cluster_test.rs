@@ -5,6 +5,7 @@
 //! with RocksDB and the one in `chaos.rs` use real threads and the real clock, to expose races between threads.
 
 mod chaos;
+mod counting;
 mod damaged_database;
 mod harness;
 mod in_sync;

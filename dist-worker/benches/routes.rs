@@ -42,7 +42,7 @@ struct Direct(Mutex<DistCoproc>);
 #[async_trait::async_trait]
 impl RangeClient for Direct {
     fn mutate(&self, command: Bytes) -> MutateFuture {
-        let cx = ApplyCx { index: 1, position: 0, stamped: WallMs(0) };
+        let cx = ApplyCx { index: 1, position: 0, stamped: WallMs(0), counts: true };
         let mut coproc = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let reply = coproc.mutate(&cx, &command, &mut Nowhere);
         coproc.applied();

@@ -4,7 +4,7 @@ use crate::{KvError, KvRead, KvSpace, RangeId, Visit};
 use base_types::WallMs;
 use bytes::Bytes;
 
-/// Context of a command that is being applied. It is identical on every replica.
+/// Context of a command that is being applied. Except for `counts`, it is identical on every replica.
 #[derive(Clone, Copy, Debug)]
 pub struct ApplyCx {
     /// Index of the log entry that contains the command.
@@ -14,6 +14,10 @@ pub struct ApplyCx {
     /// Wall clock time of the leader when it proposed the entry. It is part of the entry and never goes back within a
     /// range.
     pub stamped: WallMs,
+    /// Whether this replica counts the events of the command, such as dropped messages, so that a sum over all nodes
+    /// has each event once. It is set on the replica that appended the entry as the leader, whatever its role is now,
+    /// unless that replica has restarted since. It must affect neither the keys nor the reply.
+    pub counts: bool,
 }
 
 /// A replicated state machine over the keys of one range.

@@ -14,7 +14,7 @@ use crate::budget::Share;
 use crate::copying::Copying;
 use crate::engine::{Engine, Frozen, NO_SPACE_WAIT, Sync, is_no_space};
 use crate::off_thread::step_aside_if_long;
-use base_kv_api::{ApplyCx, Coproc, KvError, KvRead, Layer, Overlay, RangeId, Visit, Writes};
+use base_kv_api::{ApplyCx, Coproc, KvError, KvRead, Layer, Overlay, RangeId, ReplicaId, Visit, Writes};
 use base_types::WallMs;
 use bytes::Bytes;
 use openraft::EntryPayload;
@@ -75,6 +75,8 @@ pub(crate) struct Machine {
     /// Range of another cluster that has taken over the data of this range. `applied` contains it too, but this copy
     /// can be read without a lock.
     successor: OnceLock<RangeId>,
+    /// Id of this replica, and the term of its vote when it was started, see [`Machine::count_after`].
+    started_in: OnceLock<(ReplicaId, u64)>,
     progress: Arc<Progress>,
     staging: PathBuf,
     pub(crate) copying: Arc<Copying>,
@@ -138,6 +140,7 @@ impl Machine {
             unwritten: Mutex::default(),
             kept_replies: Mutex::default(),
             successor: OnceLock::new(),
+            started_in: OnceLock::new(),
             progress,
             staging,
             copying: Arc::default(),
@@ -181,6 +184,19 @@ impl Machine {
         *self.applied.lock() = applied;
         self.reached.send_replace(reached);
         Ok(())
+    }
+
+    /// Lets the coprocessor [count](ApplyCx::counts) the entries that this replica, `me`, appends as the leader of a
+    /// term after `term`. Must be called before Raft starts, with the term of the stored vote: a replica stores its
+    /// vote before it leads, and needs a new term to lead after a restart, so no earlier run has counted these entries.
+    pub(crate) fn count_after(&self, me: ReplicaId, term: u64) {
+        self.started_in.get_or_init(|| (me, term));
+    }
+
+    /// Returns whether this replica has appended an entry as the leader since it was started.
+    fn has_appended(&self, id: &LogId) -> bool {
+        let leader = id.committed_leader_id();
+        self.started_in.get().is_some_and(|&(me, term)| leader.node_id == me && leader.term > term)
     }
 
     fn note_successor(&self, applied: &Applied) {
@@ -396,7 +412,7 @@ impl Machine {
     pub(super) async fn apply(&self, entries: Vec<Pending>) -> Result<(), io::Error> {
         let _changing = self.change().await?;
         let began = Instant::now();
-        let batch = self.prepare(entries).map_err(io_error)?;
+        let batch = self.prepare(entries, |id| self.has_appended(id)).map_err(io_error)?;
         self.publish(batch);
         *self.busy.lock() += began.elapsed();
         loop {
@@ -419,14 +435,16 @@ impl Machine {
     /// is kept on disk, and must also contain the entries that were acknowledged but not yet applied. The coprocessor
     /// has to be reset afterwards. Blocks.
     pub(crate) fn complete(&self, entries: Vec<super::Entry>) -> Result<(), KvError> {
-        let batch = self.prepare(entries.into_iter().map(|entry| (entry, None)).collect())?;
+        // These entries may be uncommitted, or applied for the second time.
+        let batch = self.prepare(entries.into_iter().map(|entry| (entry, None)).collect(), |_| false)?;
         self.unwritten.lock().advance(batch.applied.clone(), batch.writes);
         *self.applied.lock() = batch.applied;
         self.write_out()
     }
 
     /// Lets the coprocessor execute the commands of a batch on the current data. The effects are not visible yet.
-    fn prepare(&self, entries: Vec<Pending>) -> Result<Prepared, KvError> {
+    /// `counts` selects the entries whose events the coprocessor counts.
+    fn prepare(&self, entries: Vec<Pending>, counts: impl Fn(&LogId) -> bool) -> Result<Prepared, KvError> {
         let (began, mut applied) = (Instant::now(), self.applied.lock().clone());
         let unwritten = self.unwritten.lock().writes();
         let mut coproc = self.coproc.lock();
@@ -448,7 +466,8 @@ impl Machine {
                     match proposal.decree().map_err(damaged)? {
                         Some(decree) => applied.lineages.follow(decree),
                         None => {
-                            let mut at = ApplyCx { index: entry.log_id.index, position: 0, stamped: applied.stamped };
+                            let (index, counts) = (entry.log_id.index, counts(&entry.log_id));
+                            let mut at = ApplyCx { index, position: 0, stamped: applied.stamped, counts };
                             for part in proposal.parts() {
                                 let part = part.map_err(damaged)?;
                                 settled.extend(self.mutate(

@@ -241,6 +241,7 @@ impl Replica {
         if applied < purged {
             return Err(incomplete(applied, purged));
         }
+        machine.count_after(id, log.marks().0.map_or(0, |vote| vote.leader_id.term));
         let promise = match start {
             Start::Leaving(promise) => Some(promise),
             Start::Founder | Start::Member => None,

@@ -845,7 +845,7 @@ fn a_run_of_acknowledged_messages_is_removed_together() {
     let keys = Counted { keys: world.replicas.space(), gets: Cell::new(0) };
     let mut space = Overlay::new(&keys);
     let commit = Commit { done: (1..=9).collect(), ..Commit::default() };
-    let cx = ApplyCx { index: 100, position: 0, stamped: START };
+    let cx = ApplyCx { index: 100, position: 0, stamped: START, counts: true };
     world.state().mutate(&cx, &command::commit(version, 1, &commit), &mut space).unwrap();
     let writes = space.into_writes();
     assert_eq!(keys.gets.get(), 0, "messages were read one by one");

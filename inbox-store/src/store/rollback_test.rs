@@ -195,7 +195,7 @@ async fn a_lossless_recovery_hides_no_lossy_one_since_the_last_connection() {
 fn a_replica_that_starts_again_knows_which_recoveries_have_lost_nothing() {
     let period = Lossless { after: WallMs(10), upto: WallMs(20) };
     let (mut space, config) = (MemSpace::default(), InboxConfig::new(NODE));
-    let cx = ApplyCx { index: 1, position: 0, stamped: START };
+    let cx = ApplyCx { index: 1, position: 0, stamped: START, counts: true };
     State::new(config.clone()).mutate(&cx, &command::lossless(period), &mut space).unwrap();
     let state = State::from_keys(config, &space).unwrap();
     assert_eq!([5, 10, 15, 20, 21].map(|named| state.last_loss(WallMs(named)).0), [5, 10, 10, 10, 21]);

@@ -112,7 +112,7 @@ fn apply(store: &mut dyn Coproc, commands: &[Bytes]) -> MemSpace {
     let mut space = MemSpace::default();
     for (command, index) in commands.iter().zip(1..) {
         let mut overlay = Overlay::new(&space);
-        let cx = ApplyCx { index, position: 0, stamped: WallMs(index) };
+        let cx = ApplyCx { index, position: 0, stamped: WallMs(index), counts: true };
         store.mutate(&cx, command, &mut overlay).expect("a store in memory does not fail");
         let writes = overlay.into_writes();
         space.write(&writes);

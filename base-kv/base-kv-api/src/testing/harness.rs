@@ -37,7 +37,7 @@ impl<C: Coproc> Replica<C> {
         let mut replies = Vec::new();
         for ((stamped, commands), index) in entries.iter().zip(first_index..) {
             for (command, position) in commands.iter().zip(0..) {
-                let cx = ApplyCx { index, position, stamped: *stamped };
+                let cx = ApplyCx { index, position, stamped: *stamped, counts: true };
                 match self.coproc.mutate(&cx, command, &mut overlay) {
                     Ok(reply) => replies.push(reply),
                     Err(error) => panic!("mutate at {index}.{position}: {error}"),

@@ -41,7 +41,8 @@ struct Shared {
 struct Remote(bool, Vec<Waker>);
 
 struct Group {
-    log: Vec<(WallMs, Bytes)>,
+    /// Committed commands, each with its timestamp and the leader that appended it.
+    log: Vec<(WallMs, usize, Bytes)>,
     leader: Option<usize>,
     replicas: Vec<Replica>,
 }
@@ -169,8 +170,8 @@ impl Shared {
         let writes = {
             let space = self.spaces[node].read().unwrap_or_else(PoisonError::into_inner);
             let mut overlay = Overlay::new(&*space);
-            for ((stamped, command), index) in entries.iter().zip(first as u64 + 1..) {
-                let cx = ApplyCx { index, position: 0, stamped: *stamped };
+            for ((stamped, leader, command), index) in entries.iter().zip(first as u64 + 1..) {
+                let cx = ApplyCx { index, position: 0, stamped: *stamped, counts: *leader == node };
                 let reply = replica.coproc.mutate(&cx, command, &mut overlay);
                 replies.push(reply.map_err(|error| MutateError::Stopped { cause: error.to_string() }));
             }
@@ -198,9 +199,9 @@ impl RangeClient for MemReplica {
             return Box::pin(slot);
         };
         let replying = if self.is_remote() { leader } else { self.node };
-        let stamped = group.log.last().map_or(WallMs(0), |(last, _)| *last).max(self.shared.clock.wall());
+        let stamped = group.log.last().map_or(WallMs(0), |(last, ..)| *last).max(self.shared.clock.wall());
         let index = group.log.len();
-        group.log.push((stamped, command));
+        group.log.push((stamped, leader, command));
         group.replicas[replying].waiting.push((index, slot.clone()));
         for node in 0..group.replicas.len() {
             if !group.replicas[node].held {

@@ -143,7 +143,7 @@ impl Shared {
             let space = self.space.read().unwrap_or_else(PoisonError::into_inner);
             let mut overlay = Overlay::new(&*space);
             for ((command, slot), position) in commands.into_iter().zip(0..) {
-                let cx = ApplyCx { index: machine.index, position, stamped: machine.stamped };
+                let cx = ApplyCx { index: machine.index, position, stamped: machine.stamped, counts: true };
                 let reply = machine.coproc.mutate(&cx, &command, &mut overlay);
                 replies.push((slot, reply.map_err(|e| MutateError::Stopped { cause: e.to_string() })));
             }
