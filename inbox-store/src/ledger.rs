@@ -42,8 +42,10 @@ pub(crate) struct Ledger {
     pub(crate) stats: InboxStats,
     /// Usage of each tenant that has any.
     pub(crate) tenants: BTreeMap<TenantId, TenantUsage>,
-    /// Whether this node leads the Raft group. Only the leader counts events, so that the sum over all nodes is right.
+    /// Whether this node leads the Raft group.
     pub(crate) leads: bool,
+    /// Whether this node [counts](base_kv_api::ApplyCx::counts) the events of the command that is being applied.
+    pub(crate) counts: bool,
     /// Bytes of memory that queued messages take, for all sessions together.
     pub(crate) cached_bytes: usize,
     /// Number of messages that each session lost, until [`Ledger::take_losses`] takes them.
@@ -54,7 +56,7 @@ pub(crate) struct Ledger {
 
 impl Ledger {
     pub(crate) fn count(&mut self, count: impl FnOnce(&mut InboxStats)) {
-        if self.leads {
+        if self.counts {
             count(&mut self.stats);
         }
     }
@@ -74,7 +76,7 @@ impl Ledger {
 
     /// Counts messages that a session lost.
     pub(crate) fn lose(&mut self, inbox: &Arc<ClientKey>, cause: DropCause, count: u64) {
-        if count == 0 || !self.leads {
+        if count == 0 || !self.counts {
             return;
         }
         match cause {

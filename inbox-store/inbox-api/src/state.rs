@@ -510,9 +510,9 @@ pub struct InboxStats {
     pub stream_messages: u64,
     /// Size of the messages in streams, in bytes.
     pub stream_bytes: u64,
-    // The counters below count events since the process started. Only the node that leads counts them, so that the sum
-    // over all nodes is right: messages queued at the start + stored = queued + done + dropped_oldest + expired +
-    // discarded. Around a change of leadership, a few messages may be counted by both leaders or by none.
+    // The counters below count events since the process started. Only the leader that appended a command to the Raft
+    // log counts its events, even if it no longer leads, so that the sum over all nodes is right: messages queued at
+    // the start + stored = queued + done + dropped_oldest + expired + discarded.
     /// Number of messages that were added to queues.
     pub stored: u64,
     /// Number of queued messages that were acknowledged.

@@ -194,6 +194,7 @@ impl State {
 
     pub(crate) fn mutate(&mut self, cx: &ApplyCx, command: &Bytes, space: &mut dyn KvSpace) -> Result<Bytes, KvError> {
         self.journal.begin(cx.index, self.inboxes.len());
+        self.ledger.counts = cx.counts;
         let command = match Command::decode(command.clone()) {
             Ok(command) => command,
             Err(error) => {

@@ -9,7 +9,7 @@ use base_kv_api::testing::MemGroup;
 use base_types::{Incarnation, ManualClock, NodeId, NodeRun, SubscriptionFilter};
 use bytestring::ByteString;
 use inbox_api::{
-    Attach, AttachError, Commit, Detach, InboxError, Insert, InsertOutcome, Origin, SessionVersion, WillFate,
+    Attach, AttachError, Commit, Detach, DropCause, InboxError, Insert, InsertOutcome, Origin, SessionVersion, WillFate,
 };
 use proptest::prelude::*;
 use std::sync::Arc;
@@ -310,6 +310,31 @@ async fn only_the_node_of_the_connection_is_told_of_messages_and_keeps_them_in_m
         assert_eq!((stats.leads, stats.stored), if node == 0 { (true, 2) } else { (false, 0) });
     }
     assert_eq!(cluster.store(2).fetch(&inbox("c"), version, 1, 10, 1000).await.unwrap().len(), 2);
+    cluster.check();
+}
+
+#[tokio::test]
+async fn a_drop_is_counted_by_the_leader_that_appended_it_even_after_a_handover() {
+    let cluster = Cluster::new();
+    let mut small = attach("c", 100);
+    small.limits.messages = 1;
+    let version = cluster.attach(2, small).await;
+    cluster.queue(2, "c", version).await;
+    let overflow = || cluster.store(2).insert(insert(b"2", vec![to("c", version.incarnation)]));
+    let cause = DropCause::QueueFullOldest;
+
+    // The old leader applies its last entry only as a follower.
+    cluster.group.hold(0);
+    assert_eq!(overflow().await, Ok(vec![InsertOutcome::Dropped(cause)]));
+    cluster.group.lead(Some(1));
+    for _ in 0..2 {
+        assert_eq!(overflow().await, Ok(vec![InsertOutcome::Dropped(cause)]));
+    }
+    cluster.group.release(0);
+
+    assert_eq!([0, 1, 2].map(|node| cluster.store(node).stats().dropped_oldest), [1, 2, 0]);
+    let losses = [0, 1, 2].map(|node| cluster.store(node).take_losses());
+    assert_eq!(losses, [vec![(inbox("c"), cause, 1)], vec![(inbox("c"), cause, 2)], vec![]]);
     cluster.check();
 }
 
