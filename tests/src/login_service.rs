@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 use std::io::{self, BufRead, BufReader, Read, Write};
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream};
 use std::sync::Arc;
 use std::thread;
 
@@ -14,7 +14,15 @@ type Decide = dyn Fn(&str, &Value) -> String + Send + Sync;
 /// # Errors
 /// No port is free.
 pub fn login_service(decide: impl Fn(&str, &Value) -> String + Send + Sync + 'static) -> io::Result<SocketAddr> {
-    let (listener, decide): (_, Arc<Decide>) = (TcpListener::bind("127.0.0.1:0")?, Arc::new(decide));
+    login_service_at(Ipv4Addr::LOCALHOST.into(), decide)
+}
+
+/// Like [`login_service`], but listens on another address of this process.
+pub(crate) fn login_service_at(
+    host: IpAddr,
+    decide: impl Fn(&str, &Value) -> String + Send + Sync + 'static,
+) -> io::Result<SocketAddr> {
+    let (listener, decide): (_, Arc<Decide>) = (TcpListener::bind((host, 0))?, Arc::new(decide));
     let at = listener.local_addr()?;
     thread::spawn(move || {
         for stream in listener.incoming().map_while(Result::ok) {

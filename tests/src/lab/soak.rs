@@ -18,6 +18,7 @@ mod operator;
 mod regions;
 mod revivals;
 mod revocations;
+mod service;
 mod setup;
 mod shrink;
 mod site;

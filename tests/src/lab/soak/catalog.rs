@@ -73,6 +73,11 @@ impl Step {
     pub(super) fn needs_jwts(&self) -> bool {
         self.kind.name == "deny-worker" && !self.is("jobs", "live")
     }
+
+    /// Returns whether the nodes must ask an HTTP service.
+    pub(super) fn needs_service(&self) -> bool {
+        self.get("by") == "service" || self.get("writes") == "awaiting-service"
+    }
 }
 
 /// Ways to run the main command of an action, or the one that its option `command` names; see `commands.rs`.
@@ -158,9 +163,9 @@ pub(super) static KINDS: &[Kind] = &[
         "revoke-while-cut-off",
         Access,
         revocations::while_cut_off,
-        &[("reads", &["queue", "stream"]), ("writes", &["nothing", "retained", "in-flight"])],
+        &[("reads", &["queue", "stream"]), ("writes", &["nothing", "retained", "in-flight", "awaiting-service"])],
     ),
-    action("deny-subscription", Access, revocations::deny_subscription, &[]),
+    action("deny-subscription", Access, revocations::deny_subscription, &[("by", &["rules", "service"])]),
     action("deny-will", Access, revocations::deny_will, &[]),
     action("remove-worker", Access, revocations::remove_worker, &[]),
     action(

@@ -21,9 +21,9 @@ use std::{fs, io, thread};
 const ALLOWED: &str = "allowed";
 
 /// Thread that ends when its client gets a message other than [`ALLOWED`], or is disconnected.
-type Reader = JoinHandle<io::Result<Message>>;
+pub(super) type Reader = JoinHandle<io::Result<Message>>;
 
-fn read(mut client: Client) -> Reader {
+pub(super) fn read(mut client: Client) -> Reader {
     client.be_silent();
     thread::spawn(move || {
         loop {
@@ -36,7 +36,7 @@ fn read(mut client: Client) -> Reader {
 }
 
 /// Waits for the end of a reader, which must not have got a message.
-fn require_nothing(site: &mut Site<'_>, reader: Reader, who: &str) -> io::Result<()> {
+pub(super) fn require_nothing(site: &mut Site<'_>, reader: Reader, who: &str) -> io::Result<()> {
     site.require(Breach::Access, SPREADS, |_| Ok((!reader.is_finished()).then(|| format!("{who} stays connected"))))?;
     if let Some(Ok(Ok(message))) = reader.is_finished().then(|| reader.join()) {
         site.load.report(Breach::Access, format!("{who} got the message {:?}", message.payload));
@@ -44,7 +44,7 @@ fn require_nothing(site: &mut Site<'_>, reader: Reader, who: &str) -> io::Result
     site.turn()
 }
 
-fn publish(site: &mut Site<'_>, tenant: &str, payload: &'static str) -> io::Result<()> {
+pub(super) fn publish(site: &mut Site<'_>, tenant: &str, payload: &'static str) -> io::Result<()> {
     let tenant = tenant.to_owned();
     site.retry(move |mqtt, _| {
         match login(mqtt, &tenant, Connect::clean(Level::V5, "writer"))?.publish("secret", payload, 1, false)? {
@@ -66,7 +66,7 @@ fn connect(site: &mut Site<'_>, mqtt: SocketAddr, tenant: &str, connect: Connect
     client
 }
 
-fn subscribe(client: &mut Client, filter: &str) -> io::Result<()> {
+pub(super) fn subscribe(client: &mut Client, filter: &str) -> io::Result<()> {
     match client.subscribe(filter, 1)? {
         1 => Ok(()),
         code => Err(io::Error::other(format!("the subscription to {filter} got the code {code:#x}"))),
@@ -87,6 +87,9 @@ fn remove_user(site: &mut Site<'_>, tenant: &str, user: &str) -> io::Result<()> 
 pub(super) fn while_cut_off(site: &mut Site<'_>) -> io::Result<()> {
     if site.step.is("writes", "in-flight") {
         return site.without_fault(deny_retries);
+    }
+    if site.step.is("writes", "awaiting-service") {
+        return site.without_fault(super::service::revoke_during_check);
     }
     site.without_fault(|site| {
         let (tenant, any, reads_stream) = (site.fresh_name(), site.draw_working()?, site.step.is("reads", "stream"));
@@ -232,6 +235,9 @@ fn repeat_retained(mut writer: Client, packet_ids: Range<u16>) -> io::Result<Vec
 
 /// Denies a subscription, but not its topic. Neither a connected client nor one that returns may keep it.
 pub(super) fn deny_subscription(site: &mut Site<'_>) -> io::Result<()> {
+    if site.step.is("by", "service") {
+        return site.without_fault(super::service::resume_during_outage);
+    }
     site.without_fault(|site| {
         let (tenant, node) = (site.fresh_name(), site.draw_working()?);
         let mqtt = site.cluster.mqtt(node);

@@ -2,6 +2,7 @@
 
 use super::SoakPlan;
 use super::access::Model;
+use super::service::Service;
 use super::site::{FIRST_REGION, TIMEOUT};
 use super::steps::Step;
 use super::{names, streams};
@@ -11,6 +12,7 @@ use crate::random::Random;
 use crate::wire::{Connect, Level};
 use crate::{Client, wait_until};
 use serde_json::json;
+use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
 use std::{fs, io, thread};
@@ -19,7 +21,12 @@ use std::{fs, io, thread};
 pub(super) const EMPTY_BACKUP: &str = "empty.backup";
 
 /// Returns a healthy cluster that has a user, an API token, a ban and a quota, and the model of these.
-pub(super) fn start<'n>(net: &'n Net, directory: &Path, plan: &SoakPlan) -> io::Result<(Cluster<'n>, Model)> {
+pub(super) fn start<'n>(
+    net: &'n Net,
+    directory: &Path,
+    plan: &SoakPlan,
+    service: &Service,
+) -> io::Result<(Cluster<'n>, Model)> {
     let line = &plan.list.cluster;
     let (nodes, program) = (line.number("nodes"), plan.older_release().unwrap_or(&plan.program).clone());
     let disks = plan.list.steps.iter().any(Step::needs_disks);
@@ -29,7 +36,9 @@ pub(super) fn start<'n>(net: &'n Net, directory: &Path, plan: &SoakPlan) -> io::
     if plan.list.steps.iter().any(Step::needs_tls) {
         names::add_listener(&mut cluster).map_err(io::Error::other)?;
     }
-    cluster.configure(yaml(line, directory, plan.list.steps.iter().any(Step::needs_jwts)));
+    let needs_service = plan.list.steps.iter().any(Step::needs_service);
+    let service = needs_service.then(|| service.listen(net.address_of_clients())).transpose()?;
+    cluster.configure(yaml(line, directory, plan.list.steps.iter().any(Step::needs_jwts), service));
     if line.is("link", "slow") {
         net.delay(Duration::from_millis(10), Duration::from_millis(3));
     }
@@ -81,7 +90,7 @@ pub(super) fn arguments(common: &[String], name: &str, region: &str) -> Vec<Stri
     [common, &own].concat()
 }
 
-fn yaml(line: &Step, directory: &Path, needs_jwts: bool) -> String {
+fn yaml(line: &Step, directory: &Path, needs_jwts: bool, service: Option<SocketAddr>) -> String {
     let mut providers = vec![json!("clusterUsers")];
     // Even if no client has a JWT, any username may exist with this provider.
     if needs_jwts || line.is("jwt", "yes") {
@@ -91,6 +100,8 @@ fn yaml(line: &Step, directory: &Path, needs_jwts: bool) -> String {
         }
         providers.push(json!({"jwt": jwt}));
     }
+    // The service comes last, because it rejects the users of the other providers.
+    providers.extend(service.map(|at| json!({"http": {"url": format!("http://{at}"), "check": true}})));
     let mut yaml = format!("auth: {}\n", json!({"providers": providers}));
     // The planted bug is a `RecoveryBalancer` of which the checker does not know.
     if line.is("balancers", "bifromq") || line.is("plant", "minority-acks") {

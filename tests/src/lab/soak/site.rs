@@ -5,6 +5,7 @@ use super::access::Model;
 use super::bridge::Remote;
 use super::faults::FaultKind;
 use super::honesty::{self, Watch};
+use super::service::Service;
 use super::steps::{Step, StepList};
 use super::{Soak, SoakPlan, accounting, setup};
 use crate::lab::cluster::Cluster;
@@ -64,6 +65,7 @@ pub(super) struct Site<'n> {
     number: usize,
     pub(super) clients: ClientStates,
     pub(super) access: Model,
+    pub(super) service: Service,
     pub(super) watch: Watch,
     /// Whether a step has overfilled a queue on purpose.
     pub(super) has_full_queue: bool,
@@ -99,7 +101,8 @@ struct Lasting {
 impl<'n> Site<'n> {
     /// Starts the cluster and its clients.
     pub(super) fn open(net: &'n Net, directory: &Path, plan: &SoakPlan) -> io::Result<Self> {
-        let ((cluster, access), line) = (setup::start(net, directory, plan)?, &plan.list.cluster);
+        let service = Service::default();
+        let ((cluster, access), line) = (setup::start(net, directory, plan, &service)?, &plan.list.cluster);
         let clients = ClientStates { http: line.is("http", "yes"), ..CLIENTS };
         let members: Vec<_> = (0..cluster.len()).collect();
         let mut load = Load::start(cluster.addresses(), clients, RUN, line.seed, TIMEOUT)?;
@@ -123,6 +126,7 @@ impl<'n> Site<'n> {
             number: 0,
             clients,
             access,
+            service,
             watch: Watch::default(),
             has_full_queue: false,
             program: plan.program.clone(),

@@ -1,0 +1,180 @@
+//! Mock of an HTTP service that authenticates and authorizes clients. Neither its outage nor a late response may let a
+//! client do what it no longer may (P8, P13).
+
+use super::revocations::{publish, read, require_nothing, subscribe};
+use super::site::{Site, TIMEOUT};
+use super::tenants::{PASSWORD, add_user, ask, topics};
+use crate::lab::findings::Breach;
+use crate::login_service::login_service_at;
+use crate::wire::{Connect, Level};
+use crate::{Client, wait_until};
+use serde_json::{Value, json};
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
+
+/// The only user whom the service accepts, in any tenant. The cluster has no user with this name.
+const USER: &str = "guest";
+/// Time after which a node no longer waits for a response.
+const DEADLINE: Duration = Duration::from_secs(5);
+
+/// Handle of the service, which allows its user everything unless a step disturbs it.
+#[derive(Clone, Default)]
+pub(super) struct Service(Arc<State>);
+
+#[derive(Default)]
+struct State {
+    /// Whether authorization fails. Authentication still works.
+    fails: AtomicBool,
+    /// Whether the responses about retained messages are held back.
+    holds: AtomicBool,
+    /// Number of requests that have failed or were held back.
+    disturbed: AtomicUsize,
+}
+
+impl Service {
+    /// Starts the service in this process, and returns its address.
+    pub(super) fn listen(&self, host: IpAddr) -> io::Result<SocketAddr> {
+        let service = self.clone();
+        login_service_at(host, move |path, request| match path {
+            "/auth" => authenticate(request).to_string(),
+            _ => service.authorize(request).to_owned(),
+        })
+    }
+
+    fn authorize(&self, request: &Value) -> &'static str {
+        // A node treats any response other than `true` or `false` as a failure.
+        const FAILURE: &str = "unavailable";
+        let State { fails, holds, disturbed } = &*self.0;
+        if fails.load(Ordering::SeqCst) {
+            disturbed.fetch_add(1, Ordering::SeqCst);
+            return FAILURE;
+        }
+        if holds.load(Ordering::SeqCst) && request["pub"]["isRetained"] == true {
+            disturbed.fetch_add(1, Ordering::SeqCst);
+            let released = wait_until("the response is released", TIMEOUT, || Ok(!holds.load(Ordering::SeqCst)));
+            return released.map_or(FAILURE, |()| "true");
+        }
+        "true"
+    }
+
+    fn fail(&self, fails: bool) {
+        self.0.disturbed.store(0, Ordering::SeqCst);
+        self.0.fails.store(fails, Ordering::SeqCst);
+    }
+
+    fn hold(&self, holds: bool) {
+        self.0.disturbed.store(0, Ordering::SeqCst);
+        self.0.holds.store(holds, Ordering::SeqCst);
+    }
+
+    /// Returns how many requests have failed or were held back since the disturbance began.
+    fn disturbed(&self) -> usize {
+        self.0.disturbed.load(Ordering::SeqCst)
+    }
+}
+
+fn authenticate(request: &Value) -> Value {
+    match request["username"].as_str().and_then(|name| name.split_once('/')) {
+        Some((tenant, USER)) => json!({"ok": {"tenantId": tenant, "userId": USER}}),
+        _ => json!({"reject": {"code": "BadPass"}}),
+    }
+}
+
+/// Connects as the user of the service.
+fn login(mqtt: SocketAddr, tenant: &str, connect: Connect<'_>) -> io::Result<Client> {
+    Client::connect(mqtt, &Connect { login: Some((&format!("{tenant}/{USER}"), PASSWORD)), ..connect })
+}
+
+/// Resumes a session at another node while authorization fails. That node can't know whether the service has revoked
+/// the subscription, so it must not deliver the queued message.
+pub(super) fn resume_during_outage(site: &mut Site<'_>) -> io::Result<()> {
+    let (tenant, nodes, service) = (site.fresh_name(), site.draw_members(2), site.service.clone());
+    // Only the first node has a cached permission, which it may use during an outage.
+    let (here, there) = (site.cluster.mqtt(nodes[0]), site.cluster.mqtt(nodes[1]));
+    add_user(site, &tenant)?;
+    let name = tenant.clone();
+    let resume = move |mqtt: SocketAddr| login(mqtt, &name, Connect::persistent(Level::V5, "reader"));
+    let begin = resume.clone();
+    site.retry(move |_, _| {
+        let mut reader = begin(here)?;
+        subscribe(&mut reader, "secret")?;
+        reader.disconnect()
+    })?;
+    site.service.fail(true);
+    publish(site, &tenant, "queued while the service is down")?;
+    let admitted = site.retry(move |_, _| match resume(there) {
+        // A refusal proves nothing before the node has asked the service.
+        Err(error) if service.disturbed() == 0 => Err(error),
+        result => Ok(result.ok()),
+    })?;
+    if let Some(reader) = admitted {
+        require_nothing(site, read(reader), "a resumed session that the service can't authorize")?;
+    }
+    site.service.fail(false);
+    site.insist(&["tenant", "delete", &tenant, "--yes"])
+}
+
+/// Bans a user, and deletes a tenant, while their retained messages wait for the service. None may be stored.
+pub(super) fn revoke_during_check(site: &mut Site<'_>) -> io::Result<()> {
+    let (banned, deleted) = (site.fresh_name() + "-banned", site.fresh_name() + "-deleted");
+    let ban = json!({"kind": "user", "value": USER});
+    hold_messages(site, &banned, |site| ask(site, format!("POST /api/v1/bans?tenant={banned}"), ban).map(drop))?;
+    hold_messages(site, &deleted, |site| site.insist(&["tenant", "delete", &deleted, "--yes"]))?;
+    site.insist(&["tenant", "unset", &deleted, "Enabled"])?;
+    add_user(site, &deleted)?;
+    let stored = [topics(site, &banned, "retained")?, topics(site, &deleted, "retained")?];
+    for (topics, change) in stored.iter().zip(["the ban of their user", "the deletion of their tenant"]) {
+        if !topics.is_empty() {
+            site.load
+                .report(Breach::Access, format!("messages that waited for the service outlast {change}: {topics:?}"));
+        }
+    }
+    [banned, deleted].iter().try_for_each(|tenant| site.insist(&["tenant", "delete", tenant, "--yes"]))
+}
+
+/// Publishes a retained message at each node, and lets the service allow them only after `revoke` is in force. If that
+/// takes longer than [`DEADLINE`], the nodes drop the messages anyway.
+fn hold_messages(
+    site: &mut Site<'_>,
+    tenant: &str,
+    revoke: impl FnOnce(&mut Site<'_>) -> io::Result<()>,
+) -> io::Result<()> {
+    let nodes: Vec<_> = site.members.iter().map(|node| site.cluster.mqtt(*node)).collect();
+    // A tenant without clients or data can't be deleted, and an election may end the connections.
+    add_user(site, tenant)?;
+    site.service.hold(true);
+    let (name, targets, service) = (tenant.to_owned(), nodes.clone(), site.service.clone());
+    let _devices = site.retry(move |_, _| {
+        let mut devices = Vec::new();
+        for (number, mqtt) in targets.iter().enumerate() {
+            let mut device = login(*mqtt, &name, Connect::clean(Level::V5, &format!("device-{number}")))?;
+            // A node takes more care with the first message of a connection, and with any message while it is idle.
+            device.publish("hello", "x", 1, false)?;
+            devices.push(device);
+        }
+        for (number, device) in devices.iter_mut().enumerate() {
+            // Unlike other messages, one with QoS 0 is still routed after its connection has ended.
+            device.publish(&format!("left/{number}"), "revoked", 0, true)?;
+        }
+        wait_until("each node asks the service", DEADLINE, || Ok(service.disturbed() >= targets.len()))?;
+        Ok(devices)
+    })?;
+    let start = Instant::now();
+    revoke(site)?;
+    // A node may use its old rules for a moment, but no longer once it refuses the user.
+    let name = format!("{tenant}/{USER}");
+    site.retry(move |_, _| {
+        let probe = Connect { login: Some((&name, PASSWORD)), ..Connect::clean(Level::V5, "probe") };
+        nodes.iter().try_for_each(|mqtt| match Client::refused(*mqtt, &probe)? {
+            0x87 | 0x8a => Ok(()),
+            code => Err(io::Error::other(format!("{} answers the revoked user {name} with {code:#x}", mqtt.ip()))),
+        })
+    })?;
+    site.service.hold(false);
+    site.note(format!("  the service allows the messages of {tenant} after {:.1?}", start.elapsed()));
+    // Nothing acknowledges these messages. If a slow node stores one later, the step only misses the violation.
+    site.pass(Duration::from_secs(1))
+}
