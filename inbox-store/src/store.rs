@@ -717,6 +717,19 @@ impl InboxStore {
         }
     }
 
+    /// Returns the subscriptions of a persistent session, as far as this node knows. A node without a replica asks the
+    /// leader, and waits while there is none.
+    ///
+    /// # Errors
+    /// When the storage engine fails.
+    pub async fn subscriptions_of(
+        &self,
+        inbox: &ClientKey,
+        incarnation: u64,
+    ) -> Result<Vec<(SubscriptionFilter, SubscriptionOptions)>, InboxError> {
+        self.range_of(inbox).subscriptions_of(incarnation).await
+    }
+
     /// Returns whether a persistent session has a subscription, as far as this node knows.
     ///
     /// # Errors

@@ -5,16 +5,18 @@ use crate::corrupt;
 use crate::range::SessionRange;
 use crate::remote::follow::ask;
 use crate::remote::query::{self, Query};
-use crate::schema::{KeyKind, incarnation_of, subscription};
+use crate::schema::{KeyKind, below, incarnation_of, subscription};
 use crate::tail::Page;
 use base_kv_api::{KvError, Visit};
-use base_types::{ClientKey, PacketId, SubscriptionFilter, WallMs};
+use base_types::{ClientKey, PacketId, SubscriptionFilter, SubscriptionOptions, WallMs};
 use bytes::Bytes;
 use inbox_api::{InboxError, LeftBehind, SessionVersion, SubscriptionPage};
 
 /// Maximum number of messages that one read returns from the queue of an ended session.
 const LEFT_AT_ONCE: usize = 256;
 const LEFT_BYTES: usize = 1 << 20;
+/// Size of the pages in which the subscriptions of one session are read. The last page extends into other sessions.
+const SUBSCRIPTIONS_AT_ONCE: usize = if cfg!(test) { 2 } else { 32 };
 
 fn unavailable(error: KvError) -> InboxError {
     InboxError::Unavailable { cause: error.to_string() }
@@ -27,6 +29,21 @@ impl SessionRange {
             return ask(&*self.range, &query, query::read_subscriptions).await;
         }
         self.read_subscriptions(after, max).map_err(unavailable)
+    }
+
+    pub(crate) async fn subscriptions_of(
+        &self,
+        incarnation: u64,
+    ) -> Result<Vec<(SubscriptionFilter, SubscriptionOptions)>, InboxError> {
+        let prefix = below(KeyKind::Subscription, incarnation);
+        let (mut found, mut after) = (Vec::new(), Some(Bytes::copy_from_slice(&prefix)));
+        while after.is_some() {
+            let page = self.subscriptions(after, SUBSCRIPTIONS_AT_ONCE).await?;
+            let own = page.subscriptions.into_iter().filter(|it| it.1 == incarnation);
+            found.extend(own.map(|(_, _, filter, options)| (filter, options)));
+            after = page.next.filter(|next| next.starts_with(&prefix));
+        }
+        Ok(found)
     }
 
     pub(super) fn read_subscriptions(&self, after: Option<Bytes>, max: usize) -> Result<SubscriptionPage, KvError> {

@@ -173,6 +173,22 @@ async fn a_node_without_a_replica_waits_for_the_wills_of_a_client_and_reads_its_
 }
 
 #[tokio::test]
+async fn the_subscriptions_of_one_session_are_read_with_and_without_a_replica() {
+    let cluster = cluster().await;
+    let mut sessions = Vec::new();
+    for (name, own) in [("c", filters(&["a", "b", "c"])), ("d", filters(&["d", "e"])), ("e", filters(&["f"]))] {
+        let version = cluster.attach(0, attach(name, 60)).await;
+        cluster.store(0).subscribe(&inbox(name), version, own.clone()).await.unwrap();
+        sessions.push((inbox(name), version.incarnation, own));
+    }
+    for (client, incarnation, own) in sessions {
+        for node in [0, REMOTE_NODE] {
+            assert_eq!(cluster.store(node).subscriptions_of(&client, incarnation).await.unwrap(), own);
+        }
+    }
+}
+
+#[tokio::test]
 async fn a_node_that_gets_a_replica_continues_with_it_and_can_lose_it_again() {
     let cluster = cluster().await;
     let [kept, moved] =
