@@ -67,6 +67,18 @@ impl Attachment {
     }
 }
 
+/// Responses of the authorization service that can refuse a CONNECT before it has any effect.
+#[derive(Clone, Copy)]
+struct Rulings {
+    will: Ruling,
+    /// Whether the service failed to decide about a subscription of the session that the client resumes.
+    has_undecided_subscription: bool,
+}
+
+impl Rulings {
+    const ALLOWED: Self = Self { will: Ruling::Allowed, has_undecided_subscription: false };
+}
+
 /// Result of registering the client id for a connection.
 struct Claimed {
     /// Place within the session limit, which is held until the new session is stored.
@@ -150,26 +162,31 @@ impl Shard {
         }
         let principal = conn.identity.principal.as_ref();
         let service = principal.filter(|client| client.answers().is_some()).cloned();
+        let resuming = service.clone().filter(|_| !request.clean_start);
         let question = service.zip(request.will.as_ref().map(|will| publishing(&will.message)));
         // A node that was cut off may have missed a new password or the removal of a user. Such a login must not even
         // disconnect the device whose client id it uses. Nor must a login that asks for the session of another user.
         let must_wait = |client: &&Principal| client.is_cluster_user() || self.is_stranger(client, &id);
         let user = principal.filter(|_| self.node.other_nodes.is_in_cluster()).filter(must_wait).cloned();
-        if question.is_none() && user.is_none() {
-            return self.take_session(conn, id, request, Ruling::Allowed, None);
+        if question.is_none() && resuming.is_none() && user.is_none() {
+            return self.take_session(conn, id, request, Rulings::ALLOWED, None);
         }
         let (me, shard) = (conn.me, Rc::clone(self));
         self.spawn_for(me, async move {
-            let will_ruling = match question {
+            let will = match question {
                 Some((client, will)) => ask(&client, &[will]).await.pop().unwrap_or(Ruling::Denied),
                 None => Ruling::Allowed,
+            };
+            let has_undecided_subscription = match resuming.filter(|_| will == Ruling::Allowed) {
+                Some(client) => Box::pin(shard.has_undecided_subscription(&client, &id)).await,
+                None => false,
             };
             if let Some(user) = user
                 && let Err(error) = shard.confirm_before_claim(me, &user, &id).await
             {
                 return shard.finish_attach(me, id, false, Err(error));
             }
-            shard.take_session_later(me, id, request, will_ruling, None);
+            shard.take_session_later(me, id, request, Rulings { will, has_undecided_subscription }, None);
         });
         Vec::new()
     }
@@ -212,7 +229,7 @@ impl Shard {
     }
 
     /// Returns whether this node knows a stored session with this client id that the client may not take over.
-    fn is_stranger(&self, client: &Principal, id: &ClientKey) -> bool {
+    pub(super) fn is_stranger(&self, client: &Principal, id: &ClientKey) -> bool {
         let Some(stored) = self.node.inbox.owner(id) else { return false };
         let (owner, adopts) = self.owner_of(id, Some(client));
         let is_inherited = self.node.owners.has_renames() && self.node.is_owner(client, &stored);
@@ -239,23 +256,23 @@ impl Shard {
         me: SessionRef,
         id: ClientKey,
         request: AttachRequest,
-        will_ruling: Ruling,
+        rulings: Rulings,
         recount: Option<Recount>,
     ) {
         if let Some(conn) = self.find(me).filter(|conn| conn.borrow().is_open()) {
-            let events = self.take_session(&mut conn.borrow_mut(), id, request, will_ruling, recount);
+            let events = self.take_session(&mut conn.borrow_mut(), id, request, rulings, recount);
             events.into_iter().for_each(|event| self.dispatch_to(&conn, event));
         }
     }
 
-    /// Takes over the session of a client, unless `will_ruling` refuses its will. Returns the outcome for
-    /// the MQTT session if it is there at once, as for most clients without a persistent session.
+    /// Takes over the session of a client, unless `rulings` refuse it. Returns the outcome for the MQTT session if it
+    /// is there at once, as for most clients without a persistent session.
     fn take_session(
         self: &Rc<Self>,
         conn: &mut Conn,
         id: ClientKey,
         request: AttachRequest,
-        will_ruling: Ruling,
+        rulings: Rulings,
         recount: Option<Recount>,
     ) -> Vec<Event> {
         // A client that has given up may be connected elsewhere by now, and must not lose its session there.
@@ -263,14 +280,14 @@ impl Shard {
             conn.abort();
             return Vec::new();
         }
-        let claimed = match self.claim(conn, &id, &request, will_ruling, recount) {
+        let claimed = match self.claim(conn, &id, &request, rulings, recount) {
             Ok(claimed) => claimed,
             Err(Unclaimed::Refused(reason)) => return vec![Event::Attached(Err(reason))],
             Err(Unclaimed::NeedsRecount) => {
                 let (me, shard, tenant) = (conn.me, Rc::clone(self), Arc::clone(&conn.identity.tenant));
                 self.spawn_for(me, async move {
                     let recount = shard.node.other_nodes.recount(&tenant, &id.client).await;
-                    shard.take_session_later(me, id, request, will_ruling, Some(recount));
+                    shard.take_session_later(me, id, request, rulings, Some(recount));
                 });
                 return Vec::new();
             }
@@ -417,7 +434,7 @@ impl Shard {
         conn: &mut Conn,
         id: &ClientKey,
         request: &AttachRequest,
-        will_ruling: Ruling,
+        rulings: Rulings,
         recount: Option<Recount>,
     ) -> Result<Claimed, Unclaimed> {
         if id.client.is_bridge() && conn.identity.bridge.is_none() {
@@ -431,12 +448,16 @@ impl Shard {
             return Err(ReasonCode::NotAuthorized.into());
         }
         let may_publish = |will: &Message| permissions.may_publish(&will.topic, will.qos, will.retain);
-        if will_ruling == Ruling::Denied || will.is_some_and(|will| !may_publish(will)) {
+        if rulings.will == Ruling::Denied || will.is_some_and(|will| !may_publish(will)) {
             conn.report.refusal = Some(Reason::WillDenied);
             return Err(ReasonCode::NotAuthorized.into());
         }
-        if will_ruling == Ruling::Undecided {
+        if rulings.will == Ruling::Undecided {
             conn.report.refusal = Some(Reason::WillUndecided);
+            return Err(ReasonCode::ServerUnavailable.into());
+        }
+        if rulings.has_undecided_subscription {
+            conn.report.refusal = Some(Reason::SubscriptionUndecided);
             return Err(ReasonCode::ServerUnavailable.into());
         }
         let is_persistent = request.expiry_secs > 0;

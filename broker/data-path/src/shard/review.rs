@@ -19,6 +19,7 @@ use std::rc::Rc;
 use std::slice;
 use std::time::Duration;
 use tokio::sync::oneshot;
+use tokio::time::{Instant, timeout_at};
 use tracing::debug;
 
 /// Pause between two reviews of a shard's connections. It equals the default lifetime of a cached response.
@@ -186,6 +187,25 @@ impl Shard {
         self.node.events.denied.add(client, counters::SUBSCRIBE, 1, filter);
     }
 
+    /// Returns whether the service fails to decide about a subscription of the session that a client wants to resume.
+    /// This precedes the takeover, which ends the older connection and cancels its will. The check grants nothing: it
+    /// may miss subscriptions, so [`Self::review_stored`] asks about all of them again, normally from the cache.
+    pub(super) async fn has_undecided_subscription(&self, client: &Principal, id: &ClientKey) -> bool {
+        let (node, deadline) = (&self.node, Instant::now() + self.node.confirmation.timeout());
+        drop(timeout_at(deadline, Box::pin(node.inbox.linearize_range(node.inbox.number_of(id)))).await);
+        let Some(incarnation) = node.inbox.incarnation(id) else { return false };
+        if !node.inbox.is_persistent(id) || self.is_stranger(client, id) || node.is_revived(id, incarnation) {
+            return false;
+        }
+        let stored = timeout_at(deadline, node.inbox.subscriptions_of(id, incarnation)).await;
+        let Ok(Ok(mut stored)) = stored else { return false };
+        // The ACL removes these subscriptions whatever the service responds.
+        let permissions = node.access.permissions(client);
+        stored.retain(|(filter, options)| !permissions.revokes(filter, options.qos));
+        let entries: Vec<_> = stored.into_iter().map(|(filter, options)| SubscribeEntry { filter, options }).collect();
+        ask_subscriptions(client, &entries).await.contains(&Ruling::Undecided)
+    }
+
     /// Reviews a persistent session before CONNACK, because a device may leave again before the service responds.
     /// Removes the denied subscriptions with their unsent messages.
     pub(super) async fn review_stored(&self, client: &Principal, id: &ClientKey, session: &mut Attached) -> Review {
@@ -278,6 +298,7 @@ fn any_matches(filters: &[SubscriptionFilter], topic: &TopicName) -> bool {
 #[cfg(test)]
 mod tests {
     use crate::records::counters;
+    use crate::shard::detach_test::with_will;
     use crate::testing::{Cluster, Device, clean, persistent, publish, until};
     use async_trait::async_trait;
     use base_types::{ClientId, ClientKey, QoS, TenantId};
@@ -296,6 +317,7 @@ mod tests {
     struct Policy {
         denies: AtomicBool,
         is_slow: AtomicBool,
+        /// Whether the service fails instead of allowing an action.
         fails: AtomicBool,
         failures: AtomicUsize,
     }
@@ -305,15 +327,15 @@ mod tests {
     #[async_trait]
     impl Ask for Service {
         async fn ask(&self, _: &TenantId, _: Option<&UserName>, action: &Action) -> Result<Verdict, ProviderError> {
-            if self.0.fails.load(Ordering::Relaxed) {
+            let is_secret = matches!(action, Action::Subscribe { filter, .. } if filter.ends_with("secret"));
+            let allow = !(is_secret && self.0.denies.load(Ordering::Relaxed));
+            if allow && self.0.fails.load(Ordering::Relaxed) {
                 self.0.failures.fetch_add(1, Ordering::Relaxed);
                 return Err("no response".into());
             }
             if self.0.is_slow.load(Ordering::Relaxed) {
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
-            let is_secret = matches!(action, Action::Subscribe { filter, .. } if filter.ends_with("secret"));
-            let allow = !(is_secret && self.0.denies.load(Ordering::Relaxed));
             Ok(Verdict { allow, valid_for: Some(Duration::ZERO) })
         }
     }
@@ -334,12 +356,31 @@ mod tests {
         (Cluster::start_asking(Service(Arc::clone(&policy))).await, policy)
     }
 
+    async fn start_uncached(size: u64) -> (Cluster, Arc<Policy>) {
+        let policy = Arc::new(Policy::default());
+        let provider = Arc::new(Uncached(Arc::clone(&policy)));
+        let access = Access::open(AccessConfig::default()).unwrap().with_providers([provider as _]);
+        (Cluster::start_with(size, RetainConfig::default(), access).await, policy)
+    }
+
+    fn key(id: &'static str) -> ClientKey {
+        ClientKey { tenant: TenantId::default(), client: ClientId::new(id).unwrap() }
+    }
+
+    async fn assert_unavailable(cluster: &Cluster, node: usize, connect: Connect) {
+        let mut device = Device::begin(cluster.members[node].at, connect).await;
+        let Some(Packet::ConnAck(ack)) = device.read().await else { panic!("no CONNACK") };
+        assert_eq!(ack.reason_code, ReasonCode::ServerUnavailable);
+        assert_eq!(device.read().await, None);
+    }
+
     /// Leaves a persistent session behind that subscribes to these filters.
     async fn subscribe_and_leave(cluster: &Cluster, id: &'static str, filters: &[&'static str]) {
         let mut device = cluster.connect(0, persistent(Version::V5, id)).await;
         device.subscribe_all(filters.iter().copied(), QoS::AtLeastOnce).await;
         device.send(Packet::Disconnect(Default::default())).await;
         device.closed().await;
+        until("the session is released", || cluster.members[0].node.inbox.holder(&key(id)).is_none()).await;
     }
 
     async fn publish_all(cluster: &Cluster, topics: &[&'static str]) {
@@ -403,23 +444,50 @@ mod tests {
     async fn a_session_that_the_service_cannot_authorize_is_not_resumed_and_loses_nothing() {
         let ends_with_connection = Connect { clean_start: false, ..clean(Version::V5, "device") };
         for connect in [persistent(Version::V5, "device"), ends_with_connection] {
-            let policy = Arc::new(Policy::default());
-            let provider = Arc::new(Uncached(Arc::clone(&policy)));
-            let access = Access::open(AccessConfig::default()).unwrap().with_providers([provider as _]);
-            let cluster = Cluster::start_with(1, RetainConfig::default(), access).await;
-            let member = &cluster.members[0];
-            let (tenant, client) = (TenantId::default(), ClientId::new("device").unwrap());
-            let id = ClientKey { tenant, client };
+            let (cluster, policy) = start_uncached(1).await;
+            let (member, id) = (&cluster.members[0], key("device"));
             subscribe_and_leave(&cluster, "device", &["open"]).await;
             publish_all(&cluster, &["open"]).await;
             policy.fails.store(true, Ordering::Relaxed);
-            let mut device = Device::begin(member.at, connect).await;
-            let Some(Packet::ConnAck(ack)) = device.answer().await else { panic!("no CONNACK") };
-            assert_eq!(ack.reason_code, ReasonCode::ServerUnavailable);
+            assert_unavailable(&cluster, 0, connect).await;
             let kept = member.node.inbox.view(&id, 0, 0).unwrap().unwrap().summary;
             assert_eq!((kept.attached, kept.subscriptions, kept.messages), (None, 1, 1));
             assert!(member.node.inbox.is_persistent(&id));
         }
+    }
+
+    #[tokio::test]
+    async fn a_refused_resume_neither_ends_the_older_connection_nor_cancels_its_will() {
+        for node in [0, 1] {
+            let (cluster, policy) = start_uncached(2).await;
+            let mut connect = with_will(persistent(Version::V5, "device"));
+            connect.will.as_mut().unwrap().delay_interval = 600;
+            let mut device = cluster.connect(0, connect).await;
+            device.subscribe("open", QoS::AtLeastOnce).await;
+            policy.fails.store(true, Ordering::Relaxed);
+            assert_unavailable(&cluster, node, persistent(Version::V5, "device")).await;
+            device.send(Packet::PingReq).await;
+            assert_eq!(device.answer().await, Some(Packet::PingResp));
+
+            drop(device);
+            let wills = || cluster.members[0].node.inbox.stats().wills;
+            until("the will is pending", || wills() == 1).await;
+            assert_unavailable(&cluster, node, persistent(Version::V5, "device")).await;
+            assert_eq!(wills(), 1);
+        }
+    }
+
+    #[tokio::test]
+    async fn a_session_with_a_denied_and_an_undecided_subscription_is_not_resumed() {
+        let (cluster, policy) = start_uncached(1).await;
+        subscribe_and_leave(&cluster, "device", &["secret", "open"]).await;
+        publish_all(&cluster, &["secret", "open"]).await;
+        policy.denies.store(true, Ordering::Relaxed);
+        policy.fails.store(true, Ordering::Relaxed);
+        assert_unavailable(&cluster, 0, persistent(Version::V5, "device")).await;
+        policy.fails.store(false, Ordering::Relaxed);
+        assert_eq!(cluster.connect(0, persistent(Version::V5, "device")).await.next_message().await, None);
+        assert_eq!(cluster.connect(0, persistent(Version::V5, "device")).await.payload().await, "open");
     }
 
     #[tokio::test]
