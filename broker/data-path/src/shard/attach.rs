@@ -391,20 +391,7 @@ impl Shard {
             Some(client) => Box::pin(self.review_stored(&client, &id, &mut attached)).await,
             None => Review::Passed,
         };
-        if let Some(version) = attached.version.take_if(|_| review == Review::Undecided) {
-            Box::pin(self.keep_for_retry(id, version, request.expiry_secs)).await;
-        }
         Ok(Opened { attached, review })
-    }
-
-    /// Releases the session of a client that is about to be refused, so that its next attempt finds the session.
-    async fn keep_for_retry(&self, id: ClientKey, version: SessionVersion, expiry_secs: u32) {
-        // An interval of 0 would end the session now, and it has overwritten the earlier interval.
-        let expiry_secs = (expiry_secs == 0).then(|| self.node.tenants.settings(&id.tenant).max_session_expiry_seconds);
-        let detach = Detach { inbox: id, version, expiry_secs, will: WillFate::Discard };
-        if self.node.inbox.detach(detach.clone()).await.is_err() {
-            self.detach_unused(detach);
-        }
     }
 
     /// Returns whether a publisher's node applies the access rules of a session before it queues a message there.
@@ -528,10 +515,6 @@ impl Shard {
         }
         let mut end = None;
         let event = match result {
-            Ok(Opened { review: Review::Undecided, .. }) => {
-                conn.report.refusal = Some(Reason::SubscriptionUndecided);
-                Err(ReasonCode::ServerUnavailable)
-            }
             Ok(Opened { mut attached, review }) => {
                 if let Some(version) = attached.version {
                     conn.attachment.inbox = Some(version);
@@ -543,7 +526,7 @@ impl Shard {
                     }
                     // Another connection may have taken over the session already, before this one could be notified.
                     end = (!self.node.inbox.owns(&id, version)).then(taken_over);
-                    end = end.or_else(|| (review == Review::Withdrawn).then(|| conn.subscription_is_withdrawn()));
+                    end = end.or_else(|| conn.end_after(review));
                     let filters = attached.subscriptions.iter().map(|(filter, _)| filter.to_text().into_boxed_str());
                     conn.subscriptions.filters = filters.collect();
                     attached.subscriptions.iter().for_each(|(filter, options)| conn.remember_options(filter, *options));

@@ -37,7 +37,8 @@ pub(super) enum Review {
     /// A subscription is denied. The client must be disconnected, also if the store has failed to remove the
     /// subscription: its next connection tries again.
     Withdrawn,
-    /// The service has failed. The client must be refused, and keeps its session.
+    /// The service has failed for a subscription that [`Shard::has_undecided_subscription`] missed. The takeover has
+    /// cancelled the earlier will, so the client must be accepted with its new will, and then disconnected.
     Undecided,
 }
 
@@ -94,6 +95,18 @@ impl Conn {
     pub(super) fn subscription_is_withdrawn(&mut self) -> Event {
         self.report.refusal = Some(Reason::SubscriptionWithdrawn);
         Event::Disconnect { reason: ReasonCode::NotAuthorized, will: WillFate::Discard }
+    }
+
+    /// Returns the event that disconnects a client right after CONNACK, unless its session has passed the review.
+    pub(super) fn end_after(&mut self, review: Review) -> Option<Event> {
+        match review {
+            Review::Passed => None,
+            Review::Withdrawn => Some(self.subscription_is_withdrawn()),
+            Review::Undecided => {
+                self.report.refusal = Some(Reason::SubscriptionUndecided);
+                Some(Event::Disconnect { reason: ReasonCode::ServerBusy, will: WillFate::Publish })
+            }
+        }
     }
 
     /// Returns the event that disconnects a client which may no longer connect.
@@ -228,12 +241,15 @@ impl Shard {
             let is_denied = rulings.get(index) == Some(&Ruling::Denied) || permissions.revokes(&filter, options.qos);
             if is_denied { &mut denied } else { &mut kept }.push(filter);
         }
-        if denied.is_empty() {
-            return if rulings.contains(&Ruling::Undecided) { Review::Undecided } else { Review::Passed };
+        if denied.is_empty() && !rulings.contains(&Ruling::Undecided) {
+            return Review::Passed;
         }
-        denied.iter().for_each(|filter| self.count_withdrawn(id, &filter.to_text()));
         // This connection sends nothing, so it resumes no retained messages and no streams.
         (session.subscriptions, session.retained_due) = Default::default();
+        if denied.is_empty() {
+            return Review::Undecided;
+        }
+        denied.iter().for_each(|filter| self.count_withdrawn(id, &filter.to_text()));
         let withdrawal = Withdrawal { shard: self, id, version, denied, kept };
         if let Err(error) = withdrawal.perform(session.sent_upto.max(session.first_seq)).await {
             debug!(client = %id.client, %error, "the denied subscriptions of this client could not be removed yet");
@@ -299,12 +315,12 @@ fn any_matches(filters: &[SubscriptionFilter], topic: &TopicName) -> bool {
 mod tests {
     use crate::records::counters;
     use crate::shard::detach_test::with_will;
-    use crate::testing::{Cluster, Device, clean, persistent, publish, until};
+    use crate::testing::{Cluster, Device, Fate, clean, persistent, publish, until};
     use async_trait::async_trait;
     use base_types::{ClientId, ClientKey, QoS, TenantId};
     use mqtt_auth::{
-        Access, AccessConfig, Action, Answer, Answers, Ask, ConnectInfo, Grant, Provider, ProviderError, Rights,
-        UserName, Verdict,
+        Access, AccessConfig, Action, Answer, Answers, Ask, ClusterRules, ConnectInfo, Grant, Provider, ProviderError,
+        Rights, UserName, Verdict,
     };
     use mqtt_codec::{Connect, Packet, ReasonCode, Version};
     use retain_store::RetainConfig;
@@ -488,6 +504,31 @@ mod tests {
         policy.fails.store(false, Ordering::Relaxed);
         assert_eq!(cluster.connect(0, persistent(Version::V5, "device")).await.next_message().await, None);
         assert_eq!(cluster.connect(0, persistent(Version::V5, "device")).await.payload().await, "open");
+    }
+
+    #[tokio::test]
+    async fn a_subscription_that_is_undecided_only_after_the_takeover_sends_nothing_and_loses_no_will() {
+        let (cluster, policy) = start_uncached(1).await;
+        let member = &cluster.members[0];
+        let set_rules = |rules: &str| member.node.access.set_cluster_rules(ClusterRules::parse(rules).unwrap());
+        subscribe_and_leave(&cluster, "device", &["a/#"]).await;
+        publish_all(&cluster, &["a/x"]).await;
+        // The first check skips a subscription that the ACL revokes.
+        set_rules("rules: [{deny: subscribe, topics: 'a/#', exact: true}, {allow: all, topics: '#'}]");
+        member.to_inboxes.doom("device", Fate::Late);
+        let mut connect = with_will(persistent(Version::V5, "device"));
+        connect.will.as_mut().unwrap().delay_interval = 600;
+        let mut device = Device::begin(member.at, connect).await;
+        until("the client waits for its session", || member.to_inboxes.has_come()).await;
+        set_rules("rules: [{allow: all, topics: '#'}]");
+        policy.fails.store(true, Ordering::Relaxed);
+        member.to_inboxes.release().await;
+        assert!(matches!(device.read().await, Some(Packet::ConnAck(ack)) if ack.session_present));
+        let end = device.read().await;
+        assert!(matches!(&end, Some(Packet::Disconnect(it)) if it.reason_code == ReasonCode::ServerBusy), "{end:?}");
+        until("the will is pending", || member.node.inbox.stats().wills == 1).await;
+        policy.fails.store(false, Ordering::Relaxed);
+        assert_eq!(cluster.connect(0, persistent(Version::V5, "device")).await.payload().await, "a/x");
     }
 
     #[tokio::test]
