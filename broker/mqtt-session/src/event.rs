@@ -34,6 +34,9 @@ pub enum Event {
     /// New messages were queued in the client's stored session. The session can read them with
     /// [`crate::Action::Fetch`].
     Queued,
+    /// The broker has confirmed its access rules, and has applied them with [`crate::Session::remove_denied`]. Ends the
+    /// wait of [`crate::Session::await_confirmation`].
+    RulesConfirmed,
     /// Result of [`crate::Action::Fetch`]: messages from the client's stored session. An empty list means that no
     /// further messages are queued at present.
     Fetched(Vec<Entry>),

@@ -207,6 +207,10 @@ impl Session {
                 self.queued();
                 Ok(())
             }
+            Event::RulesConfirmed => {
+                self.rules_confirmed(wall, out);
+                Ok(())
+            }
             Event::Fetched(entries) => {
                 self.fetched(wall, entries, out);
                 Ok(())

@@ -942,6 +942,48 @@ async fn a_node_catches_up_before_it_drops_a_job_that_was_read_under_other_rules
 }
 
 #[tokio::test]
+async fn a_node_catches_up_before_it_drops_a_qos_2_redelivery_that_was_read_under_other_rules() {
+    const EVERYTHING: &str = "rules: [{allow: all, topics: '#'}]";
+    for is_denial_undone in [false, true] {
+        let cluster = Cluster::start(2).await;
+        set_rules(&cluster, EVERYTHING);
+        let mut device = cluster.connect(0, persistent(Version::V5, "device")).await;
+        device.subscribe("jobs/#", QoS::ExactlyOnce).await;
+        let mut publisher = cluster.connect(0, clean(Version::V5, "publisher")).await;
+        publisher.publish(publish("jobs/first", "first", QoS::AtLeastOnce, 1)).await;
+        publisher.publish(publish("jobs/x", "held", QoS::ExactlyOnce, 2)).await;
+        let [first, held] = [device.unacknowledged().await.packet_id, device.unacknowledged().await.packet_id];
+        device.send(Packet::Disconnect(Default::default())).await;
+        device.closed().await;
+        let mut connect = persistent(Version::V5, "device");
+        connect.properties.receive_maximum = std::num::NonZeroU16::new(1);
+        let mut device = cluster.connect(1, connect).await;
+        assert_eq!(device.unacknowledged().await.packet_id, first);
+
+        let Member { node, to_inboxes, .. } = &cluster.members[1];
+        to_inboxes.is_electing.store(true, Ordering::Relaxed);
+        cluster.skip(Duration::from_secs(1));
+        set_rules(&cluster, "rules: [{deny: subscribe, clients: device, topics: jobs/x}, {allow: all, topics: '#'}]");
+        node.recheck_access();
+        node.shards_have_delivered().await;
+        device.send(Packet::PubAck(Ack::new(first.unwrap(), ReasonCode::Success))).await;
+        until("the PUBACK is committed", || cluster.members[0].node.inbox.stats().queued_messages < 2).await;
+        let dropped = || node.metrics.node().dropped.get(counters::NOT_AUTHORIZED);
+        assert_eq!(dropped(), 0);
+        if is_denial_undone {
+            set_rules(&cluster, EVERYTHING);
+        }
+        to_inboxes.is_electing.store(false, Ordering::Relaxed);
+        match device.read().await {
+            Some(Packet::Publish(again)) if is_denial_undone => assert_eq!(again.packet_id, held),
+            Some(Packet::PubRel(release)) if !is_denial_undone => assert_eq!(Some(release.packet_id), held),
+            other => panic!("unexpected packet: {other:?}"),
+        }
+        assert_eq!(dropped(), u64::from(!is_denial_undone));
+    }
+}
+
+#[tokio::test]
 async fn a_node_that_is_catching_up_does_not_apply_its_old_rules_to_a_publish() {
     let (allow, deny) = ("rules: [{allow: all, topics: t}]", "rules: [{deny: all, topics: t}]");
     for (old, new) in [(deny, allow), (allow, deny)] {

@@ -162,9 +162,26 @@ impl Shard {
         self.drop_denied(conn).then_some(Event::Queued)
     }
 
+    /// Like [`Self::remove_denied`]. A node that is behind catches up before it drops a QoS 2 redelivery.
+    fn drop_denied(self: &Rc<Self>, conn: &mut Conn) -> bool {
+        let has_room = self.remove_denied(conn);
+        if self.node.other_nodes.is_in_cluster() && conn.session.await_confirmation() {
+            let (me, shard) = (conn.me, Rc::clone(self));
+            self.spawn_for(me, async move {
+                if shard.confirm_and_pass_on(me).await
+                    && let Some(conn) = shard.find(me)
+                {
+                    shard.remove_denied(&mut conn.borrow_mut());
+                    shard.dispatch_to(&conn, Event::RulesConfirmed);
+                }
+            });
+        }
+        has_room
+    }
+
     /// Drops messages that wait for a client in memory, if the access rules no longer allow the client to receive them.
     /// Messages of a shared subscription go to other members of the group. Returns whether there were such messages.
-    fn drop_denied(self: &Rc<Self>, conn: &mut Conn) -> bool {
+    fn remove_denied(self: &Rc<Self>, conn: &mut Conn) -> bool {
         // If the client has just lost its access, the check for that change disconnects it.
         let Some(permissions) = conn.identity.permissions_if_admitted(&self.node.access) else { return false };
         let (stored, live) = conn.session.remove_denied(|topic| permissions.may_receive(topic));

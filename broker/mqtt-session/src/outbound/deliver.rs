@@ -80,6 +80,13 @@ impl Session {
         }
     }
 
+    pub(crate) fn rules_confirmed(&mut self, wall: WallMs, out: &mut Vec<Action>) {
+        if let (Phase::Connected, Some(inbox)) = (&self.phase, &mut self.inbox) {
+            inbox.puller.awaits_confirmation = false;
+            self.pump(wall, out);
+        }
+    }
+
     pub(crate) fn fetched(&mut self, wall: WallMs, entries: Vec<Entry>, out: &mut Vec<Action>) {
         if let (Phase::Connected, Some(inbox)) = (&self.phase, &mut self.inbox) {
             inbox.puller.fetched(entries);
@@ -119,7 +126,10 @@ impl Session {
                 unfreed.ask(seq, &self.window, &mut commits.gathered, out);
                 break;
             }
-            if seq >= puller.reserved || (entry.qos > QoS::AtMostOnce && !self.admits(seq)) {
+            if seq >= puller.reserved
+                || puller.is_unconfirmed(seq)
+                || (entry.qos > QoS::AtMostOnce && !self.admits(seq))
+            {
                 break;
             }
             let Some(entry) = puller.ready.pop_front() else { break };
@@ -321,6 +331,14 @@ impl Session {
     /// session drops it, and frees the identifier with PUBREL.
     pub fn withhold(&mut self, entry: &Entry) -> bool {
         self.inbox.as_mut().is_some_and(|inbox| inbox.puller.withhold(entry))
+    }
+
+    /// Keeps the messages that [`Session::withhold`] has accepted from being dropped, and later ones from being sent,
+    /// until [`Event::RulesConfirmed`](crate::Event::RulesConfirmed). Returns whether the broker must begin a
+    /// confirmation.
+    #[must_use]
+    pub fn await_confirmation(&mut self) -> bool {
+        self.inbox.as_mut().is_some_and(|inbox| inbox.puller.await_confirmation())
     }
 
     /// Removes the messages that wait in memory and whose topic `is_allowed` refuses, and returns them: those from the

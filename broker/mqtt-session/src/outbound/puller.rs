@@ -53,6 +53,8 @@ pub(crate) struct InboxReader {
     answers: BTreeMap<u64, EarlyAnswer>,
     /// Sequence numbers of the messages in `ready` that must not be sent; see [`Self::withhold`].
     withheld: BTreeSet<u64>,
+    /// Whether the withheld messages stay in `ready` until the broker has confirmed its access rules.
+    pub(crate) awaits_confirmation: bool,
 }
 
 impl InboxReader {
@@ -76,6 +78,7 @@ impl InboxReader {
             ahead: u64::from(u32::from(window).min(queue / 8).max(1)),
             answers: BTreeMap::new(),
             withheld: BTreeSet::new(),
+            awaits_confirmation: false,
         }
     }
 
@@ -98,6 +101,15 @@ impl InboxReader {
             self.withheld.insert(entry.seq);
         }
         may_be_held
+    }
+
+    /// Keeps the withheld messages until a confirmation. Returns whether there are any, and none was awaited so far.
+    pub(crate) fn await_confirmation(&mut self) -> bool {
+        !self.withheld.is_empty() && !std::mem::replace(&mut self.awaits_confirmation, true)
+    }
+
+    pub(crate) fn is_unconfirmed(&self, seq: u64) -> bool {
+        self.awaits_confirmation && self.withheld.contains(&seq)
     }
 
     pub(crate) fn take_withheld(&mut self, seq: u64) -> bool {
