@@ -38,7 +38,6 @@ use crate::services::peers::{Answer, call};
 use crate::services::tokens::{OwnToken, Tokens};
 use crate::services::{self, Services, acl};
 use async_trait::async_trait;
-use axum::http::StatusCode;
 use base_cluster::MemberState;
 use base_kv::Host;
 use base_rpc::{Handler, Mesh, Reply, Service};
@@ -63,7 +62,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use telemetry::{Caller, Denied, LogHandle, Tokens as _};
+use telemetry::{Caller, LogHandle};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
@@ -404,12 +403,7 @@ impl management::Cluster for Nodes {
     }
 
     async fn confirm_token(&self, caller: &Caller) -> Result<(), AskError> {
-        let tokens = &self.services.tokens;
-        Editor::new(&self.metadata.store, None, tokens.author(caller)).confirm_token().await?;
-        match caller.tenant.clone().filter(|tenant| caller.is_confined && tokens.is_disabled(tenant)) {
-            Some(tenant) => Err(AskError::Status(StatusCode::FORBIDDEN, Denied::Disabled { tenant }.to_string())),
-            None => Ok(()),
-        }
+        Editor::new(&self.metadata.store, None, self.services.tokens.author(caller)).confirm_token().await
     }
 
     async fn back_up(&self, options: BackupOptions) -> Result<mpsc::Receiver<io::Result<Bytes>>, AskError> {

@@ -4,8 +4,11 @@
 //! The token of a tenant gets in only through [`enter`], which confines the request to this tenant.
 
 use crate::{Management, Problem};
-use axum::extract::{ConnectInfo, FromRequestParts};
+use axum::body::{Body, Bytes};
+use axum::extract::{ConnectInfo, FromRequest, FromRequestParts, Request, State};
 use axum::http::request::Parts;
+use axum::middleware::Next;
+use axum::response::Response;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use telemetry::{Caller, Denied, Role};
@@ -61,6 +64,26 @@ pub(crate) fn in_tenant(
         None => Arc::clone(management),
     };
     Ok((caller, management))
+}
+
+/// Confirms the caller's token with a quorum before the handler runs, unless the request only reads. A cut-off node
+/// accepts removed tokens, and a write may outlast the partition. The handler checks the caller again, and so refuses
+/// the token of a tenant that turns out to be disabled.
+pub(crate) async fn confirm_token(
+    State((management, needs)): State<(Arc<Management>, Role)>,
+    request: Request,
+    next: Next,
+) -> Result<Response, Problem> {
+    if request.method().is_safe() {
+        return Ok(next.run(request).await);
+    }
+    let (parts, body) = request.into_parts();
+    let caller = management.gate.open_for_tenants(needs, address(&parts)?, &parts.headers)?;
+    // The confirmation would be outdated if the body could arrive after it.
+    let body = Bytes::from_request(Request::from_parts(parts.clone(), body), &()).await;
+    let body = body.map_err(|rejection| Problem::Refused(rejection.status(), rejection.body_text()))?;
+    management.cluster.confirm_token(&caller).await?;
+    Ok(next.run(Request::from_parts(parts, Body::from(body))).await)
 }
 
 macro_rules! roles {

@@ -2,7 +2,7 @@
 //! are HTTP headers, the payload is the body, and the status codes and bodies of the answers are those of BifroMQ. Only
 //! the error messages are longer. The default tenant is called `DevOnly`, and is also used when `tenant_id` is missing.
 
-use crate::access::{Viewer, enter, open};
+use crate::access::{Viewer, confirm_token, enter, open};
 use crate::api::{AUDIT, BODY_MAX, Change};
 use crate::ask;
 use crate::cluster::ask_all;
@@ -12,7 +12,7 @@ use axum::body::Bytes;
 use axum::extract::{DefaultBodyLimit, FromRequestParts, Request, State};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderValue, StatusCode};
-use axum::middleware::{Next, from_fn};
+use axum::middleware::{Next, from_fn, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{delete, get, post, put};
 use axum::{Json, Router};
@@ -28,16 +28,19 @@ const REQUEST_ID: &str = "req_id";
 
 /// Returns the HTTP routes of BifroMQ's API.
 pub(crate) fn router(management: Arc<Management>) -> Router {
+    // The node checks the token of a message itself, and knows whether the message needs a quorum.
+    let without_quorum =
+        Router::new().route("/pub", post(publish)).route("/retain", post(retain)).route("/kill", delete(kill));
     Router::new()
-        .route("/pub", post(publish))
-        .route("/retain", post(retain).delete(expire_retained))
+        .route("/retain", delete(expire_retained))
         .route("/session", get(session).delete(expire_sessions))
         .route("/session/inbox", get(inbox))
-        .route("/kill", delete(kill))
         .route("/sub", put(subscribe))
         .route("/unsub", delete(unsubscribe))
         .route("/services", get(services))
         .route("/service/landscape", get(landscape))
+        .route_layer(from_fn_with_state((Arc::clone(&management), Role::Operate), confirm_token))
+        .merge(without_quorum)
         .layer(DefaultBodyLimit::max(BODY_MAX))
         .layer(from_fn(repeat_id))
         .with_state(management)
@@ -250,7 +253,6 @@ async fn inbox(Reading(management, headers): Reading) -> Result<Response, Proble
 /// before its session is deleted, the session is kept.
 async fn expire_sessions(Acting(caller, management, headers): Acting) -> Result<(), Problem> {
     let seconds = expiry(&headers)?;
-    management.cluster.confirm_token(&caller).await?;
     let before = match seconds {
         // The clocks of other nodes may be ahead of this node's clock.
         0 => u64::MAX,
@@ -353,7 +355,6 @@ async fn change(
     qos: Option<u8>,
 ) -> Result<Response, Problem> {
     let filter = need(headers, "topic_filter")?.to_owned();
-    management.cluster.confirm_token(caller).await?;
     let Some(view) = find_of_user(management, headers).await? else {
         return Ok(StatusCode::NOT_FOUND.into_response());
     };

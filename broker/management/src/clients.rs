@@ -253,6 +253,7 @@ mod tests {
     use async_trait::async_trait;
     use serde_json::{Value, json};
     use std::sync::atomic::{AtomicUsize, Ordering};
+    use telemetry::Caller;
 
     /// Two nodes. The first one finds one client in each search. The second one can't be reached by the first request.
     #[derive(Default)]
@@ -273,6 +274,10 @@ mod tests {
                 ("b", _) if self.asked.fetch_add(1, Ordering::Relaxed) == 0 => Err(AskError::Away("no route".into())),
                 _ => Ok(json!(part(Vec::new(), None))),
             }
+        }
+
+        async fn confirm_token(&self, _: &Caller) -> Result<(), AskError> {
+            Ok(())
         }
     }
 
@@ -303,6 +308,10 @@ mod tests {
             };
             let found = ClientView { client: asleep("pump"), ..ClientView::default() };
             Ok(json!((leads && client_id == "pump").then_some(found)))
+        }
+
+        async fn confirm_token(&self, _: &Caller) -> Result<(), AskError> {
+            Ok(())
         }
     }
 

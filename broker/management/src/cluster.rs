@@ -125,15 +125,12 @@ pub trait Cluster: Send + Sync + 'static {
         Ok(Changed::new(self.ask(&here, question).await?, None))
     }
 
-    /// Confirms with a quorum that `caller` may still make changes. Call it before a write to a store that does not go
-    /// through [`Self::change`]: a cut-off node accepts removed tokens, and the write may outlast the partition.
+    /// Puts all committed changes of access into force on this node, and confirms that the token of `caller` is still
+    /// valid. Does nothing for the node's own tokens.
     ///
     /// # Errors
-    /// Returns an error when the token is removed or its tenant is disabled, or when there is no quorum.
-    async fn confirm_token(&self, caller: &Caller) -> Result<(), AskError> {
-        let _ = caller;
-        Ok(())
-    }
+    /// Returns an error when the token is removed, or when there is no quorum.
+    async fn confirm_token(&self, caller: &Caller) -> Result<(), AskError>;
 
     /// Begins a backup of the cluster on this node. Returns the parts of the file as they are read. After an error, the
     /// backup is not complete.

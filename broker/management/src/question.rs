@@ -149,11 +149,6 @@ impl Question {
         }
     }
 
-    /// Returns whether a step of a recovery writes to a store. The other steps must work without quorum.
-    pub(crate) fn needs_confirmed_token(&self) -> bool {
-        matches!(self, Self::ImportArchive(_) | Self::ImportMetadata(_) | Self::AcknowledgeLoss)
-    }
-
     /// Returns whether a node answers this question for the tenant of [`Self::OfTenant`] alone, so that the token of a
     /// tenant may cause it. A new question counts as one about the whole cluster until it is listed here.
     pub(crate) fn stays_in_tenant(&self) -> bool {

@@ -11,7 +11,7 @@ use serde_json::{Value, json, to_value};
 use std::cell::LazyCell;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
-use telemetry::{Gate, Holder, Role, Tokens};
+use telemetry::{Caller, Gate, Holder, Role, Tokens};
 use tokio::runtime::{Builder, Runtime};
 use tower::ServiceExt;
 
@@ -36,6 +36,10 @@ impl Cluster for Refusing {
             Question::Configuration => Ok(json!([])),
             _ => Err(AskError::Refused("refused".into())),
         }
+    }
+
+    async fn confirm_token(&self, _: &Caller) -> Result<(), AskError> {
+        Ok(())
     }
 }
 

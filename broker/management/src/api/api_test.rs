@@ -11,6 +11,7 @@ use parking_lot::Mutex;
 use serde_json::{Value, json};
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use telemetry::{Caller, Gate, Holder, Role, Tokens};
 use tower::ServiceExt;
 
@@ -262,4 +263,118 @@ async fn a_removed_token_writes_to_no_store_through_a_cut_off_node() {
     }
     let (status, _) = send("POST /api/v1/clients/a%2Fb%20c/disconnect", &[bearer], false).await;
     assert_eq!(status, 200, "this needs no quorum");
+}
+
+#[tokio::test]
+async fn each_route_that_changes_something_confirms_the_token_unless_it_must_work_without_quorum() {
+    let document = send("GET /api/v1/openapi.json", &[], true).await.1;
+    let mut requests = Vec::from(
+        [
+            "DELETE /kill",
+            "DELETE /retain",
+            "DELETE /session",
+            "DELETE /unsub",
+            "GET /session",
+            "POST /pub",
+            "POST /retain",
+            "PUT /sub",
+        ]
+        .map(str::to_owned),
+    );
+    let mut pending = Vec::new();
+    for (path, methods) in document["paths"].as_object().unwrap() {
+        for (method, operation) in methods.as_object().unwrap() {
+            let may_stay_pending =
+                operation["parameters"].as_array().unwrap().iter().any(|it| it["name"] == "requireCommit");
+            let list = if may_stay_pending { &mut pending } else { &mut requests };
+            list.push(format!("{} {}", method.to_uppercase(), path.replace(['{', '}'], "")));
+        }
+    }
+    let bearer = [("authorization", "Bearer removed")];
+    for request in pending {
+        // This parameter stops the request before its change, which checks the token too.
+        assert_eq!(send(&format!("{request}?requireCommit=x"), &bearer, false).await.0, 400, "{request}");
+    }
+    let mut exempt = Vec::new();
+    for request in requests {
+        let is_confirmed = send(&request, &bearer, false).await.1["error"] == REMOVED;
+        if request.starts_with("GET ") {
+            assert!(!is_confirmed, "{request}");
+        } else if !is_confirmed {
+            exempt.push(request);
+        }
+    }
+    exempt.sort_unstable();
+    let wanted = [
+        "DELETE /api/v1/active-region",
+        "DELETE /api/v1/active-region/max-lag",
+        "DELETE /api/v1/nodes/node/drain",
+        "DELETE /api/v1/rebalance",
+        "DELETE /kill",
+        "POST /api/v1/active-region/max-lag",
+        "POST /api/v1/backup/last",
+        "POST /api/v1/clients/clientId/disconnect",
+        "POST /api/v1/clients/disconnect",
+        "POST /api/v1/nodes/node/drain",
+        "POST /api/v1/publish",
+        "POST /api/v1/rebalance",
+        "POST /api/v1/regions/name/promotion",
+        "POST /api/v1/regions/name/switch",
+        "POST /cluster/evict",
+        "POST /pub",
+        "POST /recovery/archive/create",
+        "POST /recovery/archive/delete",
+        "POST /recovery/run",
+        "POST /retain",
+        "PUT /api/v1/log-level",
+        "PUT /store/balancer/disable",
+        "PUT /store/balancer/enable",
+        "PUT /store/balancer/rules",
+    ];
+    assert_eq!(exempt, wanted);
+}
+
+/// Node that learns from the confirmation of a token that its tenant is disabled.
+#[derive(Default)]
+struct Behind {
+    has_caught_up: AtomicBool,
+}
+
+#[async_trait]
+impl Cluster for Behind {
+    fn nodes(&self) -> Vec<NodeName> {
+        Echo.nodes()
+    }
+
+    async fn ask(&self, node: &NodeName, question: Question) -> Result<Value, AskError> {
+        Echo.ask(node, question).await
+    }
+
+    async fn confirm_token(&self, _: &Caller) -> Result<(), AskError> {
+        self.has_caught_up.store(true, Ordering::Relaxed);
+        Ok(())
+    }
+}
+
+impl Tokens for Behind {
+    fn find(&self, _: &[u8]) -> Option<Holder> {
+        Some(Holder { tenant: Some("acme".into()), ..Holder::of_cluster("portal", Role::Operate) })
+    }
+
+    fn is_disabled(&self, _: &str) -> bool {
+        self.has_caught_up.load(Ordering::Relaxed)
+    }
+}
+
+#[tokio::test]
+async fn a_token_changes_nothing_if_its_confirmation_shows_that_its_tenant_is_disabled() {
+    for path in ["/api/v1/retained?filter=t", "/retain"] {
+        let (node, gate) = (Arc::new(Behind::default()), Arc::new(Gate::default()));
+        gate.accept(Arc::<Behind>::clone(&node));
+        let from = SocketAddr::from(([10, 0, 0, 9], 5000));
+        let request = Request::delete(path).header("authorization", "Bearer portal").extension(ConnectInfo(from));
+        let api = router(Arc::new(Management::new(node, gate)));
+        let response = api.oneshot(request.body(Body::empty()).unwrap()).await.unwrap();
+        assert_eq!(response.status(), StatusCode::FORBIDDEN, "{path}");
+    }
 }

@@ -24,18 +24,17 @@ pub(super) fn routes() -> [Route; 6] {
     [
         Route::new(GET, "/backup", Administer, create).handler(back_up).query::<BackupOptions>(),
         Route::new(GET, "/backup/last", View, "Shows the last backup of the cluster").ask(ask::LastBackup),
-        Route::new(POST, "/backup/last", Administer, "Records that a backup was written to a file").take(
-            async |management, caller, backup: Backup| {
+        Route::new(POST, "/backup/last", Administer, "Records that a backup was written to a file")
+            .take(async |management, caller, backup: Backup| {
                 let name = backup.name.clone();
                 management.ask_here(ask::RecordBackup(backup)).await?;
                 audit!(management.gate, &caller, {}, "backed up the cluster to {name}");
                 Ok(Done { count: 1 })
-            },
-        ),
+            })
+            .without_quorum(),
         Route::new(POST, "/restore", Administer, "Begins to restore a backup, or continues after an interruption")
             .take(async |management, caller, wanted: ToRestore| {
                 let (backup, only) = (wanted.backup.clone(), wanted.only.join(" "));
-                management.cluster.confirm_token(&caller).await?;
                 let begun: Restore = management.ask_here(ask::BeginRestore(wanted)).await?;
                 audit!(management.gate, &caller, { backup, only, }, "began to restore a backup");
                 Ok(begun)
@@ -43,7 +42,6 @@ pub(super) fn routes() -> [Route; 6] {
         Route::new(PUT, "/restore/{run}", Administer, part).handler(restore).answers::<RestoredPart>(),
         Route::new(POST, "/restore/{run}/end", Administer, "Ends a restore, so that the sessions get new messages")
             .act(async |management, caller, OneRestore { run }| {
-                management.cluster.confirm_token(&caller).await?;
                 let end: RestoreEnd = management.ask_here(ask::EndRestore { run }).await?;
                 if !end.is_unfinished {
                     audit!(management.gate, &caller, {}, "restored a backup");
@@ -77,12 +75,11 @@ async fn back_up(
 }
 
 async fn restore(
-    Administrator(caller): Administrator,
+    _: Administrator,
     State(management): State<Arc<Management>>,
     Parameters(OneRestore { run }): Parameters<OneRestore>,
     records: Bytes,
 ) -> Result<Json<RestoredPart>, Problem> {
-    management.cluster.confirm_token(&caller).await?;
     let added = management.cluster.restore(&run, records).await?;
     Ok(Json(RestoredPart { count: 1, added }))
 }

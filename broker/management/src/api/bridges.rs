@@ -119,6 +119,7 @@ mod tests {
     use async_trait::async_trait;
     use serde_json::{Value, json};
     use std::sync::Arc;
+    use telemetry::Caller;
 
     /// Cluster of these nodes, of which only the node `one` responds.
     struct Nodes(&'static [&'static str]);
@@ -138,6 +139,10 @@ mod tests {
                 { "name": "b", "remote": ["mqtt://center"], "fault": "no node runs it" },
                 { "name": "c", "fault": "no longer configured" },
             ]))
+        }
+
+        async fn confirm_token(&self, _: &Caller) -> Result<(), AskError> {
+            Ok(())
         }
     }
 

@@ -34,9 +34,11 @@ pub(super) fn routes() -> [Route; 6] {
             },
         ),
         Route::new(POST, "/clients/{clientId}/disconnect", Operate, "Disconnects a client")
-            .act(async |it, caller, of: OneClient| change(it, caller, Change::Disconnect, vec![of.client_id]).await),
+            .act(async |it, caller, of: OneClient| change(it, caller, Change::Disconnect, vec![of.client_id]).await)
+            .without_quorum(),
         Route::new(POST, "/clients/disconnect", Operate, "Disconnects clients")
-            .take(async |it, caller, of: Named| change(it, caller, Change::Disconnect, of.client_ids).await),
+            .take(async |it, caller, of: Named| change(it, caller, Change::Disconnect, of.client_ids).await)
+            .without_quorum(),
         Route::new(POST, "/clients/end-sessions", Operate, end)
             .take(async |it, caller, of: Named| change(it, caller, Change::EndSession, of.client_ids).await),
     ]
@@ -116,9 +118,6 @@ impl Management {
             )));
         }
         let cluster = &*self.cluster;
-        if change == Change::EndSession {
-            cluster.confirm_token(caller).await?;
-        }
         let mut changed = BTreeSet::new();
         let question = ask::Disconnect { client_ids: client_ids.clone() };
         let Answers { all, mut missing } = ask_all(cluster, &question).await;

@@ -32,7 +32,8 @@ pub(super) fn routes() -> [Route; 22] {
             .handler(status)
             .answers::<ClusterStatus>(),
         Route::new(POST, "/cluster/evict", Administer, "Declares that a node will not return")
-            .change(ask::Evict, |it: &EvictedNode| format!("evicted node {}", it.name)),
+            .change(ask::Evict, |it: &EvictedNode| format!("evicted node {}", it.name))
+            .without_quorum(),
         Route::new(GET, "/stores", ANYBODY, "Shows the ranges of all stores, and their problems")
             .read(async |management, _: NoQuery| management.stores().await.map(|stores| Stores { stores })),
         Route::new(GET, "/store/ranges", ANYBODY, "Shows the ranges of a store, and their problems").read(store),
@@ -45,9 +46,11 @@ pub(super) fn routes() -> [Route; 22] {
         Route::new(GET, "/store/balancer/log", ANYBODY, "Lists the last decisions on this node, the oldest first")
             .read(decisions),
         Route::new(PUT, "/store/balancer/enable", Administer, "Enables a balancer on all nodes")
-            .change(switch(true), |it: &ChangedBalancer| format!("enabled {it}")),
+            .change(switch(true), |it: &ChangedBalancer| format!("enabled {it}"))
+            .without_quorum(),
         Route::new(PUT, "/store/balancer/disable", Administer, "Disables a balancer on all nodes")
-            .change(switch(false), |it: &ChangedBalancer| format!("disabled {it}")),
+            .change(switch(false), |it: &ChangedBalancer| format!("disabled {it}"))
+            .without_quorum(),
         Route::new(GET, "/store/balancer/rules", ANYBODY, "Shows the options of a balancer").read(
             async |management, named| management.ask_here(ask::Balancer(named)).await.map(|balancer| balancer.options),
         ),
@@ -55,11 +58,13 @@ pub(super) fn routes() -> [Route; 22] {
             .handler(set_rules)
             .query::<Named>()
             .body::<Map<String, Value>>()
-            .answers::<ChangedBalancer>(),
+            .answers::<ChangedBalancer>()
+            .without_quorum(),
         Route::new(GET, "/recovery", ANYBODY, "Shows whether the ranges on this node have lost their majority")
             .ask_with(ask::Surveys),
         Route::new(POST, "/recovery/run", Administer, recover)
-            .change(ask::Recover, |it: &Recovered| format!("recovered range {} of store {}", it.before, it.store)),
+            .change(ask::Recover, |it: &Recovered| format!("recovered range {} of store {}", it.before, it.store))
+            .without_quorum(),
         Route::new(GET, "/recovery/reports", ANYBODY, "Lists the recoveries that this node has carried out")
             .handler(recoveries)
             .answers::<Recoveries>(),
@@ -73,10 +78,12 @@ pub(super) fn routes() -> [Route; 22] {
         Route::new(GET, "/recovery/archives", ANYBODY, "Lists the archives of this node").ask(ask::Archives),
         Route::new(GET, "/recovery/archive", Administer, "Lists the messages in an archive")
             .ask_with(ask::ArchivedMessages),
-        Route::new(POST, "/recovery/archive/create", Administer, join).change(
-            |_: NoQuery| ask::JoinOtherCluster,
-            |it: &CreatedArchives| format!("archived {} to join another cluster", it.archives.join(", ")),
-        ),
+        Route::new(POST, "/recovery/archive/create", Administer, join)
+            .change(
+                |_: NoQuery| ask::JoinOtherCluster,
+                |it: &CreatedArchives| format!("archived {} to join another cluster", it.archives.join(", ")),
+            )
+            .without_quorum(),
         Route::new(POST, "/recovery/archive/import", Administer, "Adds a part of an archive to the data")
             .change(ask::ImportArchive, |it: &ImportedPart| {
                 it.next.is_none().then(|| format!("imported archive {}", it.archive))
@@ -91,7 +98,8 @@ pub(super) fn routes() -> [Route; 22] {
             (!it.added.is_empty()).then(|| format!("imported from archive {}: {}", it.archive, it.added.join(", ")))
         }),
         Route::new(POST, "/recovery/archive/delete", Administer, "Deletes an archive")
-            .change(ask::DeleteArchive, |it: &DeletedArchive| format!("deleted archive {}", it.deleted)),
+            .change(ask::DeleteArchive, |it: &DeletedArchive| format!("deleted archive {}", it.deleted))
+            .without_quorum(),
     ]
 }
 

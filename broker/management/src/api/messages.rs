@@ -14,7 +14,8 @@ use tracing::info;
 pub(super) fn routes() -> [Route; 5] {
     use Role::{Administer, Operate, View};
     [
-        Route::new(POST, "/publish", Operate, "Publishes a message").take(publish),
+        // The node checks the token itself, and knows whether the message needs a quorum.
+        Route::new(POST, "/publish", Operate, "Publishes a message").take(publish).without_quorum(),
         Route::new(POST, "/import", Administer, "Adds sessions and retained messages of another broker").take(import),
         Route::new(GET, "/subscriptions", View, "Lists the clients that would receive a message")
             .read(async |management, OfTopic { topic }| messages::receivers(&*management.cluster, topic).await),
@@ -66,7 +67,6 @@ async fn publish(management: Arc<Management>, caller: Caller, message: Publish) 
 
 async fn import(management: Arc<Management>, caller: Caller, data: ForeignData) -> Result<ImportResult, Problem> {
     let (source, is_last) = (data.source.clone(), data.is_last);
-    management.cluster.confirm_token(&caller).await?;
     let result = management.ask_here(ask::Import(data)).await?;
     if is_last {
         audit!(management.gate, &caller, { source, }, "imported sessions and retained messages of another broker");
@@ -77,7 +77,6 @@ async fn import(management: Arc<Management>, caller: Caller, data: ForeignData) 
 impl Management {
     /// Deletes the retained messages that match a topic filter, and returns their number.
     pub(crate) async fn delete_retained(&self, caller: &Caller, filter: String) -> Result<usize, Problem> {
-        self.cluster.confirm_token(caller).await?;
         let count: usize = self.ask_here(ask::DeleteRetained { filter: filter.clone() }).await?;
         audit!(self.gate, caller, { filter, count, }, "deleted {count} retained messages that match {filter:?}");
         Ok(count)

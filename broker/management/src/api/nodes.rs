@@ -37,13 +37,17 @@ pub(super) fn routes() -> [Route; 18] {
             .read(async |management, search| trace::go_on(&*management.cluster, search).await)
             .in_tenant(),
         Route::new(POST, "/nodes/{node}/drain", Operate, "Moves leaders and clients away from a node")
-            .act(async |management, caller, node| management.set_drained(&caller, node, true).await),
+            .act(async |management, caller, node| management.set_drained(&caller, node, true).await)
+            .without_quorum(),
         Route::new(DELETE, "/nodes/{node}/drain", Operate, end_drain)
-            .act(async |management, caller, node| management.set_drained(&caller, node, false).await),
+            .act(async |management, caller, node| management.set_drained(&caller, node, false).await)
+            .without_quorum(),
         Route::new(POST, "/rebalance", Operate, rebalance)
-            .act(async |management, caller, _: NoQuery| management.rebalance(&caller, true).await),
+            .act(async |management, caller, _: NoQuery| management.rebalance(&caller, true).await)
+            .without_quorum(),
         Route::new(DELETE, "/rebalance", Operate, "Stops the move of clients to other nodes")
-            .act(async |management, caller, _: NoQuery| management.rebalance(&caller, false).await),
+            .act(async |management, caller, _: NoQuery| management.rebalance(&caller, false).await)
+            .without_quorum(),
         Route::new(GET, "/alarms", View, "Lists the current problems that need an operator").ask(ask::Alarms),
         Route::new(GET, "/configuration", View, "Shows the configuration of this node").ask(ask::Configuration),
         Route::new(GET, "/nodes/{node}/setup", View, "Shows the listeners and the configuration of a node").read(
@@ -58,7 +62,9 @@ pub(super) fn routes() -> [Route; 18] {
                 Ok(LogLevel { filter })
             },
         ),
-        Route::new(PUT, "/log-level", Operate, "Changes the log filter on all nodes").take(set_log_level),
+        Route::new(PUT, "/log-level", Operate, "Changes the log filter on all nodes")
+            .take(set_log_level)
+            .without_quorum(),
     ]
 }
 

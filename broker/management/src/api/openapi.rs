@@ -2,14 +2,14 @@
 //! 3.1 document.
 
 use super::{BODY_MAX, Content, Management, Parameters, Problem};
-use crate::access::{enter, open};
+use crate::Ask;
+use crate::access::{confirm_token, enter, open};
 use crate::model::Changed;
-use crate::{Ask, Question};
 use axum::extract::{DefaultBodyLimit, FromRequest, FromRequestParts, Request, State};
 use axum::handler::Handler;
 use axum::http::request::Parts;
 use axum::http::{StatusCode, Uri, header};
-use axum::middleware::{Next, from_fn};
+use axum::middleware::{Next, from_fn, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{MethodFilter, MethodRouter, any, get, on};
 use axum::{Extension, Json, Router};
@@ -69,6 +69,8 @@ pub(super) struct Route {
     is_in_tenant: bool,
     /// Whether requests can ask for [`REQUIRE_COMMIT`].
     commits: bool,
+    /// Whether requests pass [`confirm_token`].
+    confirms_token: bool,
     handler: MethodRouter<Arc<Management>>,
 }
 
@@ -93,6 +95,7 @@ impl Route {
             answer,
             is_in_tenant: false,
             commits: false,
+            confirms_token: true,
             handler,
         }
     }
@@ -165,11 +168,7 @@ impl Route {
         audit: fn(&Q::Answer) -> T,
     ) -> Self {
         self.act(async move |management, caller, input| {
-            let question = question(input);
-            if Into::<Question>::into(question.clone()).needs_confirmed_token() {
-                management.cluster.confirm_token(&caller).await?;
-            }
-            let answer = management.ask_here(question).await?;
+            let answer = management.ask_here(question(input)).await?;
             if let Some(text) = audit(&answer).into() {
                 audit!(management.gate, &caller, {}, "{text}");
             }
@@ -193,9 +192,16 @@ impl Route {
         Self { is_in_tenant: true, handler: self.handler.layer(from_fn(take_tenant)), ..self }
     }
 
-    /// Lets requests have the parameter [`REQUIRE_COMMIT`]. The route must respond with [`Changed`].
+    /// Lets requests have the parameter [`REQUIRE_COMMIT`]. The route must respond with [`Changed`]. Its change may
+    /// stay pending, and the commit checks the token.
     pub(super) fn commits(self) -> Self {
-        Self { commits: true, handler: self.handler.layer(from_fn(take_require_commit)), ..self }
+        Self { commits: true, handler: self.handler.layer(from_fn(take_require_commit)), ..self }.without_quorum()
+    }
+
+    /// Exempts the route from [`confirm_token`], so that it works on a node without quorum. Such a node may accept a
+    /// removed token.
+    pub(super) fn without_quorum(self) -> Self {
+        Self { confirms_token: false, ..self }
     }
 
     /// Refuses requests that name a tenant, because their sender may expect to change only that one.
@@ -247,6 +253,15 @@ impl Route {
             }
         };
         Self { handler: self.handler.route_layer(from_fn(check)), ..self }
+    }
+
+    /// Lets requests pass [`confirm_token`], unless the route works [without quorum](Self::without_quorum).
+    fn guarded(self, management: &Arc<Management>) -> Self {
+        if !self.confirms_token {
+            return self;
+        }
+        let state = (Arc::clone(management), self.needs.unwrap_or(Role::Administer));
+        Self { handler: self.handler.route_layer(from_fn_with_state(state, confirm_token)), ..self }
     }
 
     /// If the path of `other` matches a value of this route's last parameter, as `/users/import` does for
@@ -446,16 +461,17 @@ impl RouteList {
         let mount =
             |router: Router<_>, route: Route| router.route(&format!("{}{}", route.base, route.path), route.handler);
         let mut router: Router<Arc<Management>> = Router::new();
-        let mut taken: BTreeSet<_> = self.0.iter().map(|route| (route.method.0, route.base, route.path)).collect();
+        let routes: Vec<Route> = self.0.into_iter().map(|route| route.guarded(&management)).collect();
+        let mut taken: BTreeSet<_> = routes.iter().map(|route| (route.method.0, route.base, route.path)).collect();
         // axum prefers a fixed path to one with a parameter, whatever the method is.
-        for (route, other) in self.0.iter().flat_map(|route| self.0.iter().map(move |other| (route, other))) {
+        for (route, other) in routes.iter().flat_map(|route| routes.iter().map(move |other| (route, other))) {
             if let Some(handler) = route.hidden_by(other)
                 && taken.insert((route.method.0, other.base, other.path))
             {
                 router = router.route(&format!("{}{}", other.base, other.path), handler);
             }
         }
-        let router = self.0.into_iter().fold(router, mount);
+        let router = routes.into_iter().fold(router, mount);
         router
             .route(&format!("{BASE}/openapi.json"), get(serve))
             .route(&format!("{BASE}/{{*path}}"), any(absent))

@@ -21,13 +21,17 @@ pub(super) fn routes() -> [Route; 7] {
     [
         Route::new(GET, "/regions", View, "Shows the regions, and how far each standby is behind").ask(ask::Regions),
         Route::new(POST, "/regions/{name}/switch", Administer, "Moves voters and clients to a region without a loss")
-            .change(|OneRegion { name }| ask::SwitchRegion { name: Some(name) }, describe),
+            .change(|OneRegion { name }| ask::SwitchRegion { name: Some(name) }, describe)
+            .without_quorum(),
         Route::new(DELETE, "/active-region", Administer, "Lets the nodes of all regions vote and serve clients")
-            .change(|_: NoQuery| ask::SwitchRegion { name: None }, describe),
+            .change(|_: NoQuery| ask::SwitchRegion { name: None }, describe)
+            .without_quorum(),
         Route::new(POST, "/active-region/max-lag", Administer, "Lets the active region stop while a standby lags")
-            .change(|MaxLag { seconds }| ask::LimitLag { seconds: Some(seconds) }, describe_limit),
+            .change(|MaxLag { seconds }| ask::LimitLag { seconds: Some(seconds) }, describe_limit)
+            .without_quorum(),
         Route::new(DELETE, "/active-region/max-lag", Administer, "Lets the active region go on without its standby")
-            .change(|_: NoQuery| ask::LimitLag { seconds: None }, describe_limit),
+            .change(|_: NoQuery| ask::LimitLag { seconds: None }, describe_limit)
+            .without_quorum(),
         Route::new(GET, "/regions/{name}/promotion", View, "Shows what would be missing after a promotion")
             .ask_with(|OneRegion { name }| ask::PromoteRegion { name, is_dry_run: true }),
         Route::new(POST, "/regions/{name}/promotion", Administer, "Lets a standby region replace the lost active one")
@@ -37,7 +41,8 @@ pub(super) fn routes() -> [Route; 7] {
                 let step = if promotion.obstacles.is_empty() { "completed" } else { "began or continued" };
                 audit!(management.gate, &caller, {}, "{step} the promotion of the region {name:?}");
                 Ok(promotion)
-            }),
+            })
+            .without_quorum(),
     ]
 }
 

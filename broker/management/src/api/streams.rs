@@ -94,7 +94,6 @@ pub(super) fn routes() -> [Route; 10] {
 impl Management {
     /// Asks for a change of a stream. Audits a failure after which the change may still take effect.
     async fn attempt<Q: Ask>(&self, caller: &Caller, what: &str, question: Q) -> Result<Q::Answer, Problem> {
-        self.cluster.confirm_token(caller).await?;
         self.ask_here(question).await.inspect_err(|problem| {
             if matches!(problem, Problem::Unavailable(_) | Problem::Refused(StatusCode::FAILED_DEPENDENCY, _)) {
                 audit!(self.gate, caller, {}, "tried to {what}: {problem}");

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use telemetry::Role::{Administer, Operate};
-use telemetry::{Gate, Holder, Role, Tokens};
+use telemetry::{Caller, Gate, Holder, Role, Tokens};
 use tower::ServiceExt;
 
 /// Node that records the requests that change something, and refuses those that contain `invalid`.
@@ -70,6 +70,10 @@ impl Cluster for Recorder {
         };
         self.0.lock().push(whole);
         Ok(answer)
+    }
+
+    async fn confirm_token(&self, _: &Caller) -> Result<(), AskError> {
+        Ok(())
     }
 }
 

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
-use telemetry::{Gate, Holder, Role, Tokens};
+use telemetry::{Caller, Gate, Holder, Role, Tokens};
 use tokio::time::timeout;
 
 /// Cluster of one node. Each render of a page asks once for its health.
@@ -42,6 +42,10 @@ impl Cluster for Fake {
             }
             question => Err(AskError::Refused(format!("{question:?} is not expected"))),
         }
+    }
+
+    async fn confirm_token(&self, _: &Caller) -> Result<(), AskError> {
+        Ok(())
     }
 }
 
