@@ -50,6 +50,7 @@ impl Cluster for Echo {
                 [_, ended @ ..] => json!({ "ended": ended, "why": "the disk is full" }),
                 [] => json!([]),
             },
+            Question::Bridges => json!([{ "name": "orphan", "fault": "no longer configured" }]),
             Question::RemoveBridge { name } => json!(["default", format!("$bridge/{name}")]),
             Question::ChangeStream(StreamSettings { name, .. }) | Question::DeleteGroup(GroupChoice { name, .. }) => {
                 return Err(match &name[..] {
@@ -250,6 +251,7 @@ async fn a_removed_token_writes_to_no_store_through_a_cut_off_node() {
         ("DELETE /api/v1/retained?filter=t&tenant=acme", &[bearer], ""),
         ("POST /api/v1/clients/end-sessions", &[bearer, json], r#"{"clientIds": ["c"]}"#),
         ("DELETE /api/v1/streams/s", &[bearer], ""),
+        ("DELETE /api/v1/bridges/orphan", &[bearer], ""),
         ("PUT /api/v1/restore/1", &[bearer], ""),
         ("POST /api/v1/restore/1/end", &[bearer], ""),
         ("POST /recovery/acknowledge", &[bearer], ""),

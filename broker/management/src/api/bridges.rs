@@ -40,7 +40,11 @@ pub(super) fn routes() -> [Route; 3] {
                 }
                 let is_orphan = orphan.is_some();
                 let mut removed = match orphan {
-                    Some(orphan) => Changed::new(session_of(orphan), None),
+                    Some(orphan) => {
+                        // No commit checks the token, because only a session is deleted.
+                        management.cluster.confirm_token(&caller).await?;
+                        Changed::new(session_of(orphan), None)
+                    }
                     None => management.commit(&caller, ask::RemoveBridge { name: name.clone() }).await?,
                 };
                 let (tenant, client) = removed.answer.clone();
