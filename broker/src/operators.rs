@@ -227,7 +227,8 @@ impl Nodes {
             Retained(search) => messages::retained(node, tenant, &search),
             TopicLevels { under } => messages::topic_levels(node, tenant, &under),
             Publish(message) => messages::publish(node, tenant, message, || editor.check_token()).await?,
-            Retain(message) => messages::retain(node, tenant, message, || editor.check_token()).await?,
+            Retain(message) =>
+                messages::retain(node, tenant, message, editor.has_stored_token(), || editor.check_token()).await?,
             DeleteRetained { filter } => messages::delete_retained(node, tenant, &filter).await?,
 
             Streams => self.streams(tenant).await?,

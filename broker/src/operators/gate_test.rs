@@ -219,9 +219,27 @@ async fn a_request_stores_nothing_if_its_token_was_removed_while_the_node_was_be
     };
     let (published, retained, ()) = tokio::join!(
         Box::pin(messages::publish(&member.node, &tenant, message.clone(), check_token)),
-        Box::pin(messages::retain(&member.node, &tenant, message, check_token)),
+        Box::pin(messages::retain(&member.node, &tenant, message, true, check_token)),
         heal,
     );
     assert_eq!((published, retained), (Err(removed.clone()), Err(removed)));
     assert_eq!(member.node.retain.topic_count(), 0);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_own_token_retains_without_a_confirmation_only_in_the_default_tenant() {
+    let cluster = Cluster::start(2).await;
+    let (member, default, acme) = (&cluster.members[0], TenantId::default(), TenantId::new("acme").unwrap());
+    let reads = begin_election(&cluster);
+    let message = model::Publish { topic: "t".into(), payload: Some("x".into()), ..model::Publish::default() };
+    let mut of_acme = Box::pin(messages::retain(&member.node, &acme, message.clone(), false, || Ok(())));
+    tokio::select! {
+        answer = &mut of_acme => panic!("the tenant may be deleted: {answer:?}"),
+        () = until("the node asks again", || member.to_inboxes.reads.load(Ordering::Relaxed) > reads + 2) => {}
+    }
+    assert_eq!(Box::pin(messages::retain(&member.node, &default, message, false, || Ok(()))).await, Ok(()));
+    let settings = Settings { enabled: false, ..Settings::default() };
+    member.node.tenants.configure(&[(acme.clone(), Arc::new(settings))].into());
+    member.to_inboxes.is_electing.store(false, Ordering::Relaxed);
+    assert!(of_acme.await.is_err());
 }

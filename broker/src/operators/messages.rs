@@ -305,15 +305,20 @@ pub(super) async fn retain(
     node: &Node,
     tenant: &TenantId,
     publish: Publish,
+    has_stored_token: bool,
     check_token: impl FnOnce() -> Result<(), AskError>,
 ) -> Result<(), AskError> {
     let message = message(node, tenant, Publish { retain: true, ..publish })?;
     check_enabled(node, tenant)?;
     throttle(node, tenant, &message).await?;
     check_conditions(node, Entrance::Http).await?;
-    node.confirm_routes().await.map_err(|_| AskError::Failed(Closed::Unconfirmed.to_string()))?;
-    // The recovery that ends this wait also makes the node reload its tokens.
-    check_conditions(node, Entrance::Http).await?;
+    // The message needs no routes, but their store records removed tokens and deleted tenants. The node's own tokens
+    // can't be removed there, and the default tenant can't be deleted.
+    if has_stored_token || *tenant != TenantId::default() {
+        node.confirm_routes().await.map_err(|_| AskError::Failed(Closed::Unconfirmed.to_string()))?;
+        // The recovery that ends this wait also makes the node reload its tokens.
+        check_conditions(node, Entrance::Http).await?;
+    }
     check_again(node, tenant, check_token)?;
     let account = node.tenants.find(tenant);
     if let Some(shortage) = node.shortage(&account, None, &message) {
@@ -343,7 +348,7 @@ mod tests {
         let (node, tenant) = (&cluster.members[0].node, TenantId::default());
         for topic in ["a/1", "a/2", "b", "c/1", "c/2"] {
             let message = Publish { topic: topic.to_owned(), payload: Some("x".to_owned()), ..Publish::default() };
-            retain(node, &tenant, message, || Ok(())).await.unwrap();
+            retain(node, &tenant, message, false, || Ok(())).await.unwrap();
         }
         let levels = |max| {
             let found = count_levels(node, &tenant, "", max).unwrap();

@@ -84,6 +84,11 @@ impl<'a> Editor<'a> {
         !self.store.has_quorum() || matches!(*self.outcome.lock(), Outcome::Unconfirmed(_))
     }
 
+    /// Returns whether the author has a token that another node can remove, unlike this node's own tokens.
+    pub(crate) fn has_stored_token(&self) -> bool {
+        self.author.token.is_some()
+    }
+
     /// Fails if this node knows that the author's token has been removed or replaced.
     pub(crate) fn check_token(&self) -> Result<(), AskError> {
         let Some((key, version)) = &self.author.token else { return Ok(()) };
@@ -93,7 +98,7 @@ impl<'a> Editor<'a> {
 
     /// Like [`Self::check_token`], but first learns of all committed removals. A node's own tokens need no quorum.
     pub(crate) async fn confirm_token(&self) -> Result<(), AskError> {
-        if self.author.token.is_some() && !self.store.catch_up().await {
+        if self.has_stored_token() && !self.store.catch_up().await {
             let why = "this node has no quorum, so it can't confirm that the API token is still valid; try again, or \
                        use another node";
             return Err(AskError::Failed(why.to_owned()));
