@@ -219,6 +219,16 @@ fn changes_are_pending_until_the_quorum_returns(cluster: &mut Cluster<'_>) -> io
     Ok(())
 }
 
+/// Sends a change to a node without quorum. Its filter is invalid, so status 400 shows that the token has passed.
+fn only_an_own_token_needs_no_confirmation(own: &Api, stored: &Api) -> io::Result<()> {
+    let request = "DELETE /api/v1/retained?filter=a%23";
+    let (status, text) = stored.ask(request, &Value::Null)?;
+    assert!(status == 503 && text.contains("can't confirm that the API token is still valid"), "{status} {text}");
+    let (status, text) = own.ask(request, &Value::Null)?;
+    assert!(status == 400 && text.contains("is not a topic filter"), "{status} {text}");
+    Ok(())
+}
+
 fn a_new_token_recovers_a_restarted_survivor(cluster: &mut Cluster<'_>) -> io::Result<()> {
     let rescuer = Api::of(cluster, 0).add_token("rescuer", None)?;
     cluster.kill(1)?;
@@ -226,6 +236,7 @@ fn a_new_token_recovers_a_restarted_survivor(cluster: &mut Cluster<'_>) -> io::R
     cluster.launch(0)?;
     let (status, text) = rescuer.first_response("tokens")?;
     assert_eq!(status, 200, "{text}");
+    only_an_own_token_needs_no_confirmation(&Api::of(cluster, 0), &rescuer)?;
     let file = cluster.directory().join("token").display().to_string();
     fs::write(&file, &rescuer.token)?;
     let (code, text) = cluster.run(0, &["recover", "--yes", "--token-file", &file])?;
