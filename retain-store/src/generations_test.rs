@@ -1,16 +1,53 @@
 //! Tests of the retained messages of a deleted tenant that a recovery has brought back.
 
+use crate::api::RetainError;
 use crate::testing::{live, message, tenant};
 use crate::{RetainConfig, RetainCoproc, RetainFigures, RetainStore};
+use async_trait::async_trait;
 use base_kv_api::testing::{MemRange, MemSpace};
-use base_kv_api::{Coproc, RangeClient, RangeId, Visit};
+use base_kv_api::{Coproc, KvError, KvRead, MutateError, MutateFuture, RangeClient, RangeId, Visit};
 use base_types::{ManualClock, Message, TopicFilter, WallMs};
+use bytes::Bytes;
+use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+/// State of a replica's node that a test can change.
+#[derive(Default)]
+struct Host {
+    is_disk_full: bool,
+}
+
+struct Link(MemRange, Arc<Mutex<Host>>);
+
+#[async_trait]
+impl RangeClient for Link {
+    fn mutate(&self, command: Bytes) -> MutateFuture {
+        if self.1.lock().is_disk_full {
+            return Box::pin(async { Err(MutateError::NoSpace { free: 1, needed: 2 }) });
+        }
+        self.0.mutate(command)
+    }
+
+    fn mutate_from_reserve(&self, command: Bytes) -> MutateFuture {
+        self.0.mutate(command)
+    }
+
+    fn read(&self, with: &mut dyn FnMut(&dyn KvRead) -> Result<(), KvError>) -> Result<(), KvError> {
+        self.0.read(with)
+    }
+
+    async fn linearize(&self) -> Result<(), MutateError> {
+        Ok(())
+    }
+
+    async fn ready(&self) {}
+}
+
 struct Replica {
     store: RetainStore,
+    host: Arc<Mutex<Host>>,
     range: MemRange,
     clock: Arc<ManualClock>,
 }
@@ -26,8 +63,10 @@ impl Replica {
             know_deletion(&figures);
         }
         let range = MemRange::over(space, coproc, clock.clone()).unwrap();
-        let store = RetainStore::new(Arc::new(range.clone()), figures, clock.clone(), RetainConfig::default());
-        Self { store, range, clock }
+        let host = Arc::<Mutex<Host>>::default();
+        let link = Arc::new(Link(range.clone(), Arc::clone(&host)));
+        let store = RetainStore::new(link, figures, clock.clone(), RetainConfig::default());
+        Self { store, host, range, clock }
     }
 
     /// Returns a replica that has lost the deletion of the tenant `t`. Its clock is behind that of the lost nodes.
@@ -113,4 +152,15 @@ async fn a_generation_begins_only_without_messages_and_keeps_those_of_a_node_tha
     let aware = Replica::over(unaware.range.space(), 1_000, true);
     aware.retain("t", message("c", "newer", None)).await;
     assert_eq!(aware.payloads("t"), ["new", "newer"]);
+}
+
+#[tokio::test]
+async fn a_full_disk_refuses_messages_but_neither_a_removal_nor_a_new_generation() {
+    let (replica, id) = (Replica::recovered().await, tenant("t"));
+    replica.host.lock().is_disk_full = true;
+    let refused = replica.store.retain(&id, Arc::new(message("a", "new", None)), live(1)).await;
+    assert!(matches!(refused, Err(RetainError::NoSpace { .. })), "{refused:?}");
+    assert_eq!(replica.store.remove_revived().await, Ok(vec![id.clone()]));
+    assert_eq!(replica.store.usage_of(&id).topics, 0);
+    assert_eq!(replica.store.begin_generation(&id, 1).await, Ok(Some(2)));
 }
