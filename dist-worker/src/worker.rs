@@ -5,7 +5,7 @@ use crate::api::{DistError, DistListener, InboxLives, InboxMatch, Matches, Recei
 use crate::command::{Command, Op, Reply};
 use crate::index::{Resets, RouteIndex};
 use crate::schema::{self, KeyKind};
-use base_kv_api::{KvError, MutateError, RangeClient, Visit};
+use base_kv_api::{KvError, MutateError, RangeClient, RangeId, Visit};
 use base_types::{ClientKey, ConnectionOrder, Message, NodeRun, TenantId, TopicName};
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
@@ -45,6 +45,17 @@ impl DistWorker {
     #[must_use]
     pub fn resets(&self) -> Resets {
         self.index.resets()
+    }
+
+    /// Returns the ID of the Raft group, see [`RangeClient::lineage`].
+    #[must_use]
+    pub fn lineage(&self) -> Option<RangeId> {
+        self.range.lineage()
+    }
+
+    /// Returns whether a recovery of any store is about to be undone, see [`RangeClient::is_outlasted`].
+    pub async fn is_outlasted(&self, recovered: RangeId) -> bool {
+        self.range.is_outlasted(recovered).await
     }
 
     /// Sets the listener that is notified when routes to this node were removed. Only the first call has an effect.

@@ -18,7 +18,7 @@ use bytestring::ByteString;
 /// - `ADOPT`: tenant id, stored message
 /// - `CLEAR`: tenant id, topic
 /// - `PURGE`: maximum number of messages to remove
-/// - `BEGIN`: tenant id, generation
+/// - `BEGIN` and `REMOVE_REVIVED`: tenant id, generation
 /// - `GUARDED`: tenant id, generation, and any other whole command
 #[derive(Debug)]
 pub(crate) enum Command {
@@ -46,7 +46,9 @@ pub(crate) enum Command {
     Purge { max: u64 },
     /// Begins a generation of a tenant's name, unless the tenant has a retained message.
     Begin { tenant: TenantId, generation: u32 },
-    /// Removes the messages of a tenant if they belong to an earlier generation, and then applies another command.
+    /// Removes the messages of a tenant if they belong to an earlier generation.
+    RemoveRevived { tenant: TenantId, generation: u32 },
+    /// Applies another command in a generation, unless the tenant has messages of an earlier one.
     Guarded { tenant: TenantId, generation: u32, then: Box<Command> },
 }
 
@@ -60,6 +62,7 @@ const TELL: u8 = 6;
 const ONCE: u8 = 7;
 const BEGIN: u8 = 8;
 const GUARDED: u8 = 9;
+const REMOVE_REVIVED: u8 = 10;
 
 impl Command {
     pub(crate) fn encode_set(tenant: &TenantId, message: &Message, sent: &Sent, topics_max: Option<u64>) -> Bytes {
@@ -123,6 +126,10 @@ impl Command {
         Self::encode_generation(BEGIN, tenant, generation, &[])
     }
 
+    pub(crate) fn encode_remove_revived(tenant: &TenantId, generation: u32) -> Bytes {
+        Self::encode_generation(REMOVE_REVIVED, tenant, generation, &[])
+    }
+
     pub(crate) fn encode_guarded(tenant: &TenantId, generation: u32, then: &[u8]) -> Bytes {
         Self::encode_generation(GUARDED, tenant, generation, then)
     }
@@ -177,10 +184,14 @@ impl Command {
                 r.finish()?;
                 Ok(Self::Purge { max })
             }
-            BEGIN => {
+            op @ (BEGIN | REMOVE_REVIVED) => {
                 let (tenant, generation) = (tenant(&mut r)?, generation(&mut r)?);
                 r.finish()?;
-                Ok(Self::Begin { tenant, generation })
+                Ok(if op == BEGIN {
+                    Self::Begin { tenant, generation }
+                } else {
+                    Self::RemoveRevived { tenant, generation }
+                })
             }
             GUARDED => {
                 let (tenant, generation, then) = (tenant(&mut r)?, generation(&mut r)?, r.rest());
@@ -220,6 +231,8 @@ pub(crate) enum Reply {
     Outdated,
     /// The will was delivered before, or the topic of an imported message has one already; nothing was changed.
     Repeated,
+    /// The tenant has messages of an earlier generation than the command; nothing was changed.
+    Revived,
 }
 
 impl Reply {
@@ -235,6 +248,7 @@ impl Reply {
             }
             Self::Outdated => Bytes::from_static(&[4]),
             Self::Repeated => Bytes::from_static(&[5]),
+            Self::Revived => Bytes::from_static(&[6]),
         }
     }
 
@@ -247,6 +261,7 @@ impl Reply {
             3 => Self::Purged(r.varint()?),
             4 => Self::Outdated,
             5 => Self::Repeated,
+            6 => Self::Revived,
             other => return Err(WireError::Invalid { what: "a reply to a retain command", value: u64::from(other) }),
         };
         r.finish()?;

@@ -209,18 +209,26 @@ impl RetainCoproc {
                 Reply::Done
             }
             Command::Purge { max } => Reply::Purged(self.purge(cx.stamped, max, space)?),
-            Command::Begin { tenant, .. } if self.figures.usage_at(&schema::tenant_prefix(&tenant)).topics > 0 => {
-                Reply::Outdated
-            }
-            Command::Begin { tenant, generation } => {
+            Command::Begin { tenant, .. } if self.has_messages(&tenant) => Reply::Outdated,
+            Command::Begin { tenant, generation } | Command::RemoveRevived { tenant, generation } => {
                 self.enter(&tenant, generation, space)?;
                 Reply::Done
             }
             Command::Guarded { tenant, generation, then } => {
-                self.enter(&tenant, generation, space)?;
+                if generations::stored(&tenant, &*space)? < generation {
+                    // The sender may know the generation from a recovery that is being undone, so remove no message.
+                    if self.has_messages(&tenant) {
+                        return Ok(Reply::Revived);
+                    }
+                    self.enter(&tenant, generation, space)?;
+                }
                 self.apply(cx, *then, space)?
             }
         })
+    }
+
+    fn has_messages(&self, tenant: &TenantId) -> bool {
+        self.figures.usage_at(&schema::tenant_prefix(tenant)).topics > 0
     }
 
     /// Raises the stored generation of a tenant, and removes the messages and tombstones of the earlier one.

@@ -35,13 +35,18 @@ impl Generations {
         self.0.read().get(tenant).copied()
     }
 
-    /// Returns a command that first removes the messages of the earlier generations of a tenant, if it has any. Every
-    /// command that stores a message must pass here, or the message could be removed together with those.
+    /// Returns a command that is refused while a tenant has messages of an earlier generation. Every command that
+    /// stores a message must pass here, or the message could be removed together with those.
     pub(crate) fn guard(&self, tenant: &TenantId, command: Bytes) -> Bytes {
         match self.of(tenant) {
             Some(generation) => Command::encode_guarded(tenant, generation, &command),
             None => command,
         }
+    }
+
+    /// Returns the command that removes the messages of a tenant's earlier generations, if its name has any.
+    pub(crate) fn removal(&self, tenant: &TenantId) -> Option<Bytes> {
+        self.of(tenant).map(|generation| Command::encode_remove_revived(tenant, generation))
     }
 
     /// Returns whether the messages of a tenant in `keys` belong to a deleted one.

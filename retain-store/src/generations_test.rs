@@ -17,6 +17,7 @@ use std::time::Duration;
 #[derive(Default)]
 struct Host {
     is_disk_full: bool,
+    group: Option<RangeId>,
 }
 
 struct Link(MemRange, Arc<Mutex<Host>>);
@@ -43,6 +44,10 @@ impl RangeClient for Link {
     }
 
     async fn ready(&self) {}
+
+    fn lineage(&self) -> Option<RangeId> {
+        self.1.lock().group
+    }
 }
 
 struct Replica {
@@ -101,42 +106,82 @@ async fn revived_messages_are_hidden_at_once_and_then_removed() {
     });
     read.unwrap();
     assert_eq!(saved, [tenant("tt")]);
-    assert_eq!(replica.store.remove_revived().await, Ok(vec![tenant("t")]));
-    assert_eq!(replica.store.remove_revived().await, Ok(Vec::new()));
+    assert_eq!(replica.store.remove_revived(async { true }).await, Ok(vec![tenant("t")]));
+    assert_eq!(replica.store.remove_revived(async { true }).await, Ok(Vec::new()));
     assert_eq!((replica.store.topic_count(), replica.store.usage_of(&tenant("t")).topics), (1, 0));
     assert_eq!(replica.payloads("tt"), ["old"]);
 }
 
+const WAYS: [&str; 6] = ["retain", "publish", "will", "repeat", "restore", "archive"];
+
+/// Stores the message `new` for the tenant `t` in one of the [`WAYS`].
+async fn store_new(replica: &Replica, way: &str) -> Result<(), RetainError> {
+    let (store, id, new) = (replica.store.clone().in_cluster(), tenant("t"), Arc::new(message("a", "new", None)));
+    match way {
+        "retain" => store.retain(&id, new, live(1)).await,
+        "publish" => store.publish(&id, new, live(1)).await,
+        "will" => store.publish_will(&id, new, live(1)).await,
+        "repeat" => store.retain_repeated(&id, &new, WallMs(1)).await,
+        "restore" => store.import(&id, &new).await.map(drop),
+        _ => {
+            let archive = Replica::over(MemSpace::default(), 1, false);
+            archive.retain("t", message("a", "new", None)).await;
+            let ((coproc, figures), mut commands) = (RetainCoproc::new(), Vec::new());
+            know_deletion(&figures);
+            let range = RangeId { id: 0, lineage: 1, epoch: 1 };
+            let read = coproc.import(range, &archive.range.space(), &[], &mut |_, command| {
+                commands.push(command);
+                Visit::More
+            });
+            read.unwrap();
+            replica.range.mutate(commands.remove(0)).await.unwrap();
+            Ok(())
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_write_with_the_generation_of_an_undone_deletion_removes_nothing() {
+    for way in WAYS {
+        let replica = Replica::recovered().await;
+        let stored = store_new(&replica, way).await;
+        assert!(way == "archive" || matches!(stored, Err(RetainError::Unavailable { .. })), "{way}: {stored:?}");
+        replica.store.set_generations(Arc::default());
+        assert_eq!(replica.payloads("t"), ["old", "old"], "{way}");
+    }
+}
+
+#[tokio::test]
+async fn a_removal_needs_a_confirmation_of_the_deletion_for_the_same_raft_group() {
+    for meanwhile in ["unconfirmed", "deletion undone", "other group"] {
+        let replica = Replica::recovered().await;
+        let confirm = async {
+            match meanwhile {
+                "deletion undone" => replica.store.set_generations(Arc::default()),
+                "other group" => replica.host.lock().group = Some(RangeId { id: 0, lineage: 1, epoch: 1 }),
+                _ => return false,
+            }
+            true
+        };
+        assert_eq!(replica.store.remove_revived(confirm).await, Ok(Vec::new()), "{meanwhile}");
+        assert_eq!(replica.store.usage_of(&tenant("t")).topics, 2, "{meanwhile}");
+    }
+}
+
 #[tokio::test]
 async fn messages_of_the_later_tenant_stay_however_they_are_stored() {
-    for way in ["retain", "publish", "will", "repeat", "restore", "archive"] {
-        let replica = Replica::recovered().await;
-        let (store, id, new) = (replica.store.clone().in_cluster(), tenant("t"), Arc::new(message("a", "new", None)));
-        match way {
-            "retain" => store.retain(&id, new, live(1)).await.unwrap(),
-            "publish" => store.publish(&id, new, live(1)).await.unwrap(),
-            "will" => store.publish_will(&id, new, live(1)).await.unwrap(),
-            "repeat" => store.retain_repeated(&id, &new, WallMs(1)).await.unwrap(),
-            "restore" => assert!(store.import(&id, &new).await.unwrap()),
-            _ => {
-                let archive = Replica::over(MemSpace::default(), 1, false);
-                archive.retain("t", message("a", "new", None)).await;
-                let ((coproc, figures), mut commands) = (RetainCoproc::new(), Vec::new());
-                know_deletion(&figures);
-                let range = RangeId { id: 0, lineage: 1, epoch: 1 };
-                let read = coproc.import(range, &archive.range.space(), &[], &mut |_, command| {
-                    commands.push(command);
-                    Visit::More
-                });
-                read.unwrap();
-                replica.range.mutate(commands.remove(0)).await.unwrap();
-            }
+    for way in WAYS {
+        let emptied = Replica::over(MemSpace::default(), 1_000, true);
+        let recovered = Replica::recovered().await;
+        recovered.store.remove_revived(async { true }).await.unwrap();
+        for replica in [emptied, recovered] {
+            store_new(&replica, way).await.unwrap();
+            replica.store.remove_revived(async { true }).await.unwrap();
+            // The old message of the topic would have expired by now.
+            replica.clock.advance(Duration::from_secs(2_000));
+            replica.store.collect_expired().await.unwrap();
+            assert_eq!(replica.payloads("t"), ["new"], "{way}");
         }
-        store.remove_revived().await.unwrap();
-        // The old message of the topic would have expired by now.
-        replica.clock.advance(Duration::from_secs(2_000));
-        store.collect_expired().await.unwrap();
-        assert_eq!(replica.payloads("t"), ["new"], "{way}");
     }
 }
 
@@ -160,7 +205,7 @@ async fn a_full_disk_refuses_messages_but_neither_a_removal_nor_a_new_generation
     replica.host.lock().is_disk_full = true;
     let refused = replica.store.retain(&id, Arc::new(message("a", "new", None)), live(1)).await;
     assert!(matches!(refused, Err(RetainError::NoSpace { .. })), "{refused:?}");
-    assert_eq!(replica.store.remove_revived().await, Ok(vec![id.clone()]));
+    assert_eq!(replica.store.remove_revived(async { true }).await, Ok(vec![id.clone()]));
     assert_eq!(replica.store.usage_of(&id).topics, 0);
     assert_eq!(replica.store.begin_generation(&id, 1).await, Ok(Some(2)));
 }

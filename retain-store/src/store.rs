@@ -441,19 +441,37 @@ impl RetainStore {
         }
     }
 
-    /// Removes the messages of deleted tenants that a recovery has brought back, and returns these tenants.
+    /// Returns the deleted tenants whose messages a recovery has brought back. Until these are removed, the store
+    /// refuses the changes of a later tenant with the same name.
     ///
     /// # Errors
-    /// When the storage engine fails, or the Raft group refuses the change or does not answer.
-    pub async fn remove_revived(&self) -> Result<Vec<TenantId>, RetainError> {
+    /// When the storage engine fails.
+    pub fn revived(&self) -> Result<Vec<TenantId>, RetainError> {
         let mut revived = Vec::new();
         let read = self.range.read(&mut |keys| {
             revived = self.figures.generations.revived(keys, |tenant| self.usage_of(tenant).topics > 0)?;
             Ok(())
         });
         read.map_err(unreadable)?;
-        for tenant in &revived {
-            reply(self.range.mutate_from_reserve(self.guard(tenant, Command::encode_purge(0))).await)?;
+        Ok(revived)
+    }
+
+    /// Removes the messages of the [revived](Self::revived) tenants, and returns these tenants. If there are any,
+    /// `confirm` must first bring the generations up to date, and return whether they can be trusted.
+    ///
+    /// # Errors
+    /// When the storage engine fails, or the Raft group refuses the change or does not answer.
+    pub async fn remove_revived(&self, confirm: impl Future<Output = bool>) -> Result<Vec<TenantId>, RetainError> {
+        // A confirmation says nothing about a Raft group that this node joins later, when a partition has healed.
+        let group = self.range.lineage();
+        if self.revived()?.is_empty() || !confirm.await || self.range.lineage() != group {
+            return Ok(Vec::new());
+        }
+        let revived = self.revived()?;
+        let commands = revived.iter().filter_map(|tenant| self.figures.generations.removal(tenant));
+        let removals: Vec<_> = commands.map(|command| self.range.mutate_from_reserve(command)).collect();
+        for removal in removals {
+            changed(reply(removal.await)?, None)?;
         }
         Ok(revived)
     }
@@ -544,6 +562,10 @@ fn changed(reply: Reply, topics_max: Option<u64>) -> Result<(), RetainError> {
         Reply::Outdated => Err(RetainError::Outdated),
         Reply::Repeated => Err(RetainError::Repeated),
         Reply::TooMany => Err(RetainError::TooMany { limit: topics_max.unwrap_or(u64::MAX) }),
+        Reply::Revived => Err(RetainError::Unavailable {
+            cause: "a recovery has brought back those of a deleted tenant with this name, which are not removed yet"
+                .to_owned(),
+        }),
         Reply::NotUnderstood | Reply::Purged(_) => Err(not_understood()),
     }
 }

@@ -134,12 +134,14 @@ pub struct Doubtful {
     pub is_mixed: AtomicBool,
     /// Result of [`RangeClient::lineage`].
     pub id: Mutex<Option<RangeId>>,
+    /// Raft group for which [`RangeClient::is_outlasted`] returns true.
+    pub outlasted: Mutex<Option<RangeId>>,
 }
 
 impl Doubtful {
     fn new(range: impl RangeClient) -> Self {
-        let (doubt, released, late_is_done, reads, is_electing, is_mixed, id) = Default::default();
-        Self { range: Arc::new(range), doubt, released, late_is_done, reads, is_electing, is_mixed, id }
+        let (doubt, released, late_is_done, reads, is_electing, is_mixed, id, outlasted) = Default::default();
+        Self { range: Arc::new(range), doubt, released, late_is_done, reads, is_electing, is_mixed, id, outlasted }
     }
 
     /// Decides the outcome of the next command whose bytes contain `text`, such as a client id or a payload.
@@ -227,6 +229,10 @@ impl RangeClient for Doubtful {
 
     fn lineage(&self) -> Option<RangeId> {
         *self.id.lock()
+    }
+
+    async fn is_outlasted(&self, recovered: RangeId) -> bool {
+        *self.outlasted.lock() == Some(recovered)
     }
 
     fn may_write(&self, log_format: u32) -> bool {

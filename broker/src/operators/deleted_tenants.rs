@@ -78,8 +78,23 @@ impl Nodes {
         reused: Option<String>,
     ) -> Result<Arc<TenantFilter>, AskError> {
         self.learn_deletions().await?;
+        if let Some(name) = reused.as_deref().filter(|_| archive.store == "retain") {
+            self.refuse_if_revived(name).await?;
+        }
         let archived = self.archived_deletions(archive).await?;
         Ok(Arc::new(TenantFilter { view: Arc::clone(self.metadata.view()), archived, reused, found: Mutex::default() }))
+    }
+
+    /// Fails while the store refuses a tenant's retained messages, which an import would not notice.
+    async fn refuse_if_revived(&self, name: &str) -> Result<(), AskError> {
+        self.node.retain.fresh().await.map_err(AskError::conflict)?;
+        if self.node.retain.revived().map_err(AskError::conflict)?.iter().any(|tenant| tenant.as_str() == name) {
+            return Err(AskError::conflict(format!(
+                "a recovery has brought back retained messages of the deleted tenant {name:?}, which are not removed \
+                 yet; try again"
+            )));
+        }
+        Ok(())
     }
 
     /// Returns the tenants that were ever deleted on the side of an archive.

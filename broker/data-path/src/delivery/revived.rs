@@ -7,6 +7,7 @@
 //! The retained message store finds revived messages itself, and this task has them removed.
 
 use crate::delivery::node::Node;
+use base_kv_api::RangeId;
 use base_types::{ClientKey, TenantId, WallMs};
 use bytestring::ByteString;
 use futures_util::future::join_all;
@@ -38,6 +39,28 @@ pub fn is_brought_back(below: &DeletedBelow, inbox: &ClientKey, incarnation: u64
 }
 
 impl Node {
+    /// Returns the Raft groups of the routes and sessions that this node uses now, and that a recovery has created.
+    pub fn recovered_groups(&self) -> Vec<RangeId> {
+        let all = self.dist.lineage().into_iter().chain(self.inbox.lineages());
+        all.filter(|group| group.recovered_at().is_some()).collect()
+    }
+
+    /// Returns whether these are still the [`Self::recovered_groups`], and no reachable node is about to undo one.
+    ///
+    /// After a partition, each range returns to the quorum's history at a moment of its own. Until the last one has,
+    /// data from a recovered range must not replace or remove data in another range (P5).
+    pub async fn recoveries_stand(&self, recovered: &[RangeId]) -> bool {
+        let asked: Vec<_> = recovered.iter().map(|group| self.dist.is_outlasted(*group)).collect();
+        !join_all(asked).await.contains(&true) && self.recovered_groups() == recovered
+    }
+
+    /// Brings the deletions of tenants up to date, and returns whether this node may remove data because of them. They
+    /// could be those of a recovery that is being undone, or of a cluster that this node is leaving.
+    pub async fn confirm_deletions(&self) -> bool {
+        let recovered = self.recovered_groups();
+        self.confirm_routes().await.is_ok() && self.recoveries_stand(&recovered).await && self.refresh_access()
+    }
+
     /// Returns whether the session with the number `incarnation` belongs to a deleted tenant.
     pub(crate) fn is_revived(&self, inbox: &ClientKey, incarnation: u64) -> bool {
         let deleted = self.tenants.deleted.load();
@@ -81,8 +104,8 @@ impl Node {
     }
 }
 
-async fn remove_retained(node: &Node) {
-    match node.retain.remove_revived().await {
+pub(super) async fn remove_retained(node: &Node) {
+    match node.retain.remove_revived(node.confirm_deletions()).await {
         Ok(tenants) => {
             for tenant in tenants.iter().map(TenantId::as_str) {
                 warn!(
@@ -101,9 +124,8 @@ pub(crate) async fn run_revived(node: Arc<Node>, stop: CancellationToken) {
     // Ranges that this node has searched since it leads them, and the deletions that it knew then.
     let (mut searched, mut known) = (Vec::new(), node.tenants.deleted.load_full());
     while stop.run_until_cancelled(tokio::time::sleep(CHECK_EVERY)).await.is_some() {
-        // A node that joins another cluster must not apply the deletions of its former one.
-        if node.retain.leads() && !node.tenants.deleted.load().is_empty() && node.refresh_access() {
-            stop.run_until_cancelled(remove_retained(&node)).await;
+        if node.retain.leads() && !node.tenants.deleted.load().is_empty() {
+            stop.run_until_cancelled(Box::pin(remove_retained(&node))).await;
         }
         let (deleted, elsewhere) = (node.tenants.deleted.load_full(), node.inbox.led_elsewhere());
         let mut led = if deleted.is_empty() || !node.inbox.leads() { Vec::new() } else { node.inbox.lineages() };
@@ -114,7 +136,7 @@ pub(crate) async fn run_revived(node: Arc<Node>, stop: CancellationToken) {
         }
         let search = Box::pin(async {
             let caught_up = join_all(led.iter().map(|range| node.inbox.linearize_range(range.id))).await;
-            end_all(&node, &deleted).await && caught_up.iter().all(Result::is_ok)
+            node.confirm_deletions().await && end_all(&node, &deleted).await && caught_up.iter().all(Result::is_ok)
         });
         let is_done = stop.run_until_cancelled(search).await == Some(true);
         searched = if is_done { led } else { Vec::new() };

@@ -1,12 +1,12 @@
 //! Tests of the sessions of a deleted tenant that a recovery has brought back.
 
-use crate::delivery::revived::DeletedBelow;
+use crate::delivery::revived::{DeletedBelow, remove_retained};
 use crate::records::counters;
 use crate::testing::{Cluster, clean, persistent, publish, until};
 use base_kv_api::RangeId;
 use base_types::{QoS, TenantId, TopicName};
 use bytes::Bytes;
-use mqtt_codec::{Connect, Version, Will};
+use mqtt_codec::{Connect, Publish, Version, Will};
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -85,4 +85,22 @@ async fn the_will_and_the_jobs_of_a_revived_session_reach_nobody() {
     until("the job is dropped", || dropped(counters::SESSION_ENDED)).await;
     publisher.publish(publish("jobs", "own", QoS::AtLeastOnce, 2)).await;
     assert_eq!(new.payload().await, "own");
+}
+
+#[tokio::test]
+async fn a_deletion_from_a_recovery_that_is_being_undone_removes_no_retained_message() {
+    let cluster = Cluster::start(1).await;
+    let (node, routes) = (&cluster.members[0].node, &cluster.members[0].to_routes);
+    let mut publisher = cluster.connect(0, clean(Version::V5, "publisher")).await;
+    publisher.publish(Publish { retain: true, ..publish("a", "live", QoS::AtLeastOnce, 1) }).await;
+    let recovered = RangeId { id: 0, lineage: 1, epoch: 1 }.recovered(node.clock.wall(), 0, 1);
+    *routes.id.lock() = Some(recovered);
+    node.retain.set_generations(Arc::new(HashMap::from([(TenantId::default(), 1)])));
+    for (outlasted, left) in [(Some(recovered), 1), (None, 0)] {
+        *routes.outlasted.lock() = outlasted;
+        Box::pin(remove_retained(node)).await;
+        assert_eq!(node.retain.topic_count(), left);
+    }
+    *routes.id.lock() = None;
+    assert!(!node.recoveries_stand(&[recovered]).await, "the recovery is undone already");
 }
