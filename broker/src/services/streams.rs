@@ -11,6 +11,7 @@ use super::errors::{not_changed, not_completed, pending, refused};
 use super::peers;
 use crate::cluster::Membership;
 use crate::cluster::room::left_on_others;
+use base_kv_api::RangeId;
 use base_types::TenantId;
 use dist_worker::api::{Receiver, Route};
 use futures_util::future::{join, join_all};
@@ -132,6 +133,7 @@ impl StreamService {
     /// Returns the catalog from which a new stream of a tenant follows. The stream would be removed if this node missed
     /// a deletion of the tenant, and so gave it an earlier generation.
     pub(super) async fn catalog_for_new(&self, tenant: &TenantId) -> Result<Catalog, AskError> {
+        let recovered = self.node.recovered_groups();
         if let Some(tables) = self.tables.as_ref().filter(|_| *tenant != TenantId::default())
             && !Box::pin(tables.catch_up()).await
         {
@@ -139,7 +141,18 @@ impl StreamService {
             return Err(AskError::Failed(why.to_owned()));
         }
         refuse_if_damaged(&self.node, tenant)?;
-        self.catalog().await
+        let catalog = self.catalog().await?;
+        if catalog.generation(tenant) > 0 {
+            self.check_recoveries(&recovered).await?;
+        }
+        Ok(catalog)
+    }
+
+    /// Fails if a catalog may come from a recovery that is being undone. A deletion or a later generation in it would
+    /// remove a stream from the ranges that have returned to the quorum's history already.
+    async fn check_recoveries(&self, recovered: &[RangeId]) -> Result<(), AskError> {
+        let why = "no stream was changed, because a recovery is replacing this node's data; try again";
+        if self.node.recoveries_stand(recovered).await { Ok(()) } else { Err(AskError::Failed(why.to_owned())) }
     }
 
     /// Returns all streams as they are now. A change needs the answer of every range.
@@ -149,12 +162,16 @@ impl StreamService {
                 "a node of the cluster may run a release without streams; upgrade all nodes",
             ));
         }
+        let recovered = self.node.recovered_groups();
         let catalog = self.node.inbox.streams().catalog_for_change().await;
         let silent: Vec<_> = catalog.silent.iter().map(u64::to_string).collect();
         let why =
             format!("these ranges of the sessions don't answer: {}; `hermod status` shows what to do", list(&silent));
         if !silent.is_empty() {
             return Err(AskError::Failed(why));
+        }
+        if !catalog.unfinished.is_empty() {
+            self.check_recoveries(&recovered).await?;
         }
         // Otherwise the next change would give an emptied range the stream without its groups.
         self.node.inbox.streams().complete(&catalog).await.map_err(|error| not_changed(error.into()))?;
@@ -317,7 +334,7 @@ impl StreamService {
 
     async fn tend(&self) -> Result<(), AskError> {
         let (node, streams, routes) = (&self.node, self.node.inbox.streams(), self.node.dist.stream_routes());
-        let is_used = streams.exist_here() || !routes.is_empty();
+        let (is_used, recovered) = (streams.exist_here() || !routes.is_empty(), node.recovered_groups());
         let mut catalog = if is_used { streams.catalog(None, false).await } else { Catalog::default() };
         // A quota that an operator has raised meanwhile must not remove messages.
         if !node.conditions.has(Condition::Starting) && !node.conditions.has(Condition::AccessUnknown) {
@@ -342,6 +359,9 @@ impl StreamService {
             return Ok(());
         }
         join_all(catalog.revived.iter().map(|stream| self.remove_revived(stream))).await;
+        if !catalog.unfinished.is_empty() {
+            self.check_recoveries(&recovered).await?;
+        }
         if let Err(error) = streams.complete(&catalog).await {
             debug!(%error, "a range lacks the definition of a stream");
         }
@@ -356,9 +376,7 @@ impl StreamService {
 
     /// Deletes a stream of a deleted tenant. A range in which a later tenant's stream has the name refuses that.
     async fn remove_revived(&self, stream: &Stream) {
-        // The deletion may be that of a recovery that is being undone, or of a cluster that this node is leaving.
-        let is_current = self.node.confirm_routes().await.is_ok() && self.node.refresh_access();
-        if !is_current || !self.node.inbox.streams().is_revived(stream) {
+        if !self.node.confirm_deletions().await || !self.node.inbox.streams().is_revived(stream) {
             return;
         }
         let deleted = Stream { revision: stream.revision + 1, stage: Stage::Deleted, ..stream.clone() };
@@ -593,6 +611,37 @@ mod tests {
         let catalog = service.catalog().await.unwrap();
         let view = existing(&catalog, &tenant, &name).unwrap();
         assert_eq!((&view.stream, view.messages), (&new, 0));
+    }
+
+    /// Reports that the routes of the first node come from a recovery that is about to be undone.
+    fn undo_recovery(cluster: &Cluster) {
+        let member = &cluster.members[0];
+        let recovered = RangeId { id: 0, lineage: 1, epoch: 1 }.recovered(member.node.clock.wall(), 0, 1);
+        *member.to_routes.id.lock() = Some(recovered);
+        *member.to_routes.outlasted.lock() = Some(recovered);
+    }
+
+    #[tokio::test]
+    async fn a_deletion_from_a_recovery_that_is_being_undone_neither_removes_nor_replaces_a_stream() {
+        let (cluster, service, stream) = begin().await;
+        undo_recovery(&cluster);
+        know_deletion(&service);
+        service.remove_revived(&stream).await;
+        assert!(service.create(&stream.tenant, &stream.name, &topics("new")).await.is_err());
+        assert_eq!(service.catalog().await.unwrap().revived, [stream]);
+    }
+
+    #[tokio::test]
+    async fn a_definition_from_a_recovery_that_is_being_undone_reaches_no_other_range() {
+        let cluster = Cluster::start_spread(1).await;
+        let service = StreamService::new(&cluster.members[0].node, None);
+        let stream = service.create(&TenantId::default(), "orders", &topics("old")).await.unwrap();
+        let streams = service.node.inbox.streams();
+        let deleted = Stream { revision: stream.revision + 1, stage: Stage::Deleted, ..stream };
+        streams.decide(&deleted).await.unwrap();
+        undo_recovery(&cluster);
+        assert!(service.tend().await.is_err() && service.catalog().await.is_err());
+        assert_eq!(streams.catalog(None, true).await.unfinished.len(), 1);
     }
 
     #[tokio::test]
