@@ -5,7 +5,7 @@
 //! it may come from the other side of a split brain.
 
 use base_types::TenantId;
-use inbox_store::{Catalog, name_of_replaced};
+use inbox_store::{Catalog, Division, name_of_replaced};
 use std::collections::{BTreeMap, BTreeSet};
 use stream_api::{Piece, Stage, Stream, StreamId};
 
@@ -24,6 +24,12 @@ impl StreamNames {
     pub(super) fn new(catalog: Catalog) -> Self {
         let latest = catalog.streams.into_iter().map(|(name, view)| (name, view.stream)).collect();
         Self { latest, ..Self::default() }
+    }
+
+    /// Returns the names for a backup without quorum. A single range has one stream for each name, and needs no
+    /// catalog, which this node would `read` from a replica that may be much older than the saved one.
+    pub(super) fn without_quorum(division: Division, read: impl FnOnce() -> Self) -> Self {
+        if division == Division::Whole { Self::default() } else { read() }
     }
 
     /// Returns whether a piece belongs in the backup, and renames its stream if another one has the name.
@@ -104,6 +110,16 @@ mod tests {
             (stream(2, 2, Stage::Deleted), true),
         ] {
             assert_eq!(saved(&mut knowing(latest), &own, 1), is_kept.then(|| own.clone()));
+        }
+    }
+
+    #[test]
+    fn a_stale_replica_of_the_single_range_neither_renames_nor_omits_a_stream() {
+        // The revisions of a name begin again once its deleted stream is forgotten.
+        let live = stream(2, 1, Stage::Open);
+        for stale in [stream(1, 5, Stage::Open), stream(2, 5, Stage::Deleted)] {
+            let mut names = StreamNames::without_quorum(Division::Whole, || knowing(stale));
+            assert_eq!(saved(&mut names, &live, 1), Some(live.clone()));
         }
     }
 

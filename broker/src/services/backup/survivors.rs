@@ -6,6 +6,7 @@
 use super::elsewhere::Elsewhere;
 use super::late::Late;
 use super::sieve::Sieve;
+use super::stream_names::StreamNames;
 use super::{Backups, Source, failed, random_number};
 use crate::metadata::STORE;
 use crate::services::{deleted_data, peers};
@@ -157,7 +158,7 @@ impl Source {
         let (node, id) = (&self.node, random_number().map_err(failed)?);
         let division = own_division(node, &self.host.readable_replicas(SESSIONS).ok_or_else(replacing)?);
         let division = division.ok_or_else(|| failed("this node has found no replica of the sessions"))?;
-        let streams = self.stream_names();
+        let streams = StreamNames::without_quorum(division, || self.stream_names());
         let listings = self.runtime.block_on(self.listings()).ok_or_else(replacing)?;
         let (mut chosen, missing_ranges) = choose(division.ranges(), &listings).map_err(|unlisted| {
             let name = self.membership.as_ref().map_or_else(|| unlisted.to_string(), |it| it.status.name_of(unlisted));
