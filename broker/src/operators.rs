@@ -301,7 +301,7 @@ impl Nodes {
             CommitAll => backups.commit_all().await?,
             OpenSessions { backup } => backups.open_sessions(backup, None, false).await?,
             OpenSessionsAndStreams { backup } => backups.open_sessions(backup, None, true).await?,
-            SessionReplicas => backups.session_replicas(),
+            ListReplicas => backups.list_replicas(),
             OpenReplicas { backup, ranges, with_streams } => backups.open_sessions(backup, Some(ranges), with_streams).await?,
             ReadSessions { backup, number } => backups.read_sessions(&backup, number).await?,
             LastBackup => backups.last_backup(),

@@ -687,7 +687,11 @@ fn a_backup_without_quorum_reads_all_survivors_and_names_the_ranges_that_it_lack
     let (lost, left): (Vec<usize>, Vec<usize>) = (0..5).partition(|node| has(*node, 8));
     lost.iter().try_for_each(|node| cluster.kill(*node))?;
     let kept = (8..16).filter(|range| left.iter().any(|node| has(*node, *range))).count();
-    let (code, text) = cluster.run(left[0], &["backup", "create", &file, "--without-quorum"])?;
+    let create = ["backup", "create", &file, "--without-quorum"];
+    let (code, text) = match cluster.run(left[0], &create)? {
+        (Some(1), why) if why.contains("has more recent") => cluster.run(left[1], &create)?,
+        outcome => outcome,
+    };
     assert!(code == Some(0) && text.contains(&format!("backed up {kept} sessions")), "{kept}: {text}");
     assert!(text.contains(&format!("in {} session range", 8 - kept)) && text.contains(" (8"), "{text}");
 

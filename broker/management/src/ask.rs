@@ -189,9 +189,9 @@ questions! {
         /// Number of the backup.
         backup: String,
     } -> Vec<usize>;
-    /// Requests the node's replicas of the sessions, for a backup without quorum. Nodes of release 0.3.0 refuse it.
+    /// Requests the node's replicas, for a backup without quorum. Nodes of release 0.3.0 refuse it.
     /// The answer is `None` while a recovery or promotion replaces one of them.
-    SessionReplicas -> Option<Vec<SessionReplica>>;
+    ListReplicas -> Option<Survivor>;
     /// Like [`OpenSessions`], for the node's replicas of certain ranges, whether it leads them or not.
     OpenReplicas {
         /// Number of the backup.

@@ -24,7 +24,9 @@ mod trace;
 pub use access::{Ban, BanKind, Hidden, ListedBan, NewToken, Token, User, UserEdit};
 pub use acl::{AclAction, AclDecision, AclQuery, AclSource, ClusterAcl};
 pub use alarm::Alarm;
-pub use backup::{Backup, BackupOptions, Restore, RestoreEnd, Restored, RestoredPart, SessionReplica, ToRestore};
+pub use backup::{
+    Backup, BackupOptions, Recency, Restore, RestoreEnd, Restored, RestoredPart, SessionReplica, Survivor, ToRestore,
+};
 pub use bridge::{Bridge, BridgeEdit};
 pub use change::*;
 pub use client::{

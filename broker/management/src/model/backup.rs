@@ -36,6 +36,26 @@ pub struct BackupOptions {
     pub format: Option<u32>,
 }
 
+/// Replicas of one node, for a backup without quorum.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase", default)]
+pub struct Survivor {
+    /// Progress of the replicas that a backup reads on the node that makes it.
+    pub recency: Recency,
+    /// Replicas of the session ranges.
+    pub sessions: Vec<SessionReplica>,
+}
+
+/// Progress of a node's settings and retained messages. A greater value is more recent, and the settings decide first.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase", default)]
+pub struct Recency {
+    /// Epoch of the route store, and the number of changes to users, tokens and other settings, if they can be read.
+    pub settings: Option<(u64, u64)>,
+    /// Epoch of the retained message store, and the index of the last applied Raft log entry, if there is a replica.
+    pub retained: Option<(u64, u64)>,
+}
+
 /// Progress of a node's replica of a session range.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", default)]

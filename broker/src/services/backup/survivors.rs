@@ -2,12 +2,15 @@
 //!
 //! Nothing is committed or confirmed first, so none of the rules of a regular backup hold: a replica may lack
 //! acknowledged writes, and each range is read at a moment of its own. The head of the backup says so.
+//!
+//! Each session range is read from its most advanced replica. Everything else is read on this node, which refuses the
+//! backup if another node is more recent. Otherwise a deleted tenant's users could get its successor's data (P13).
 
 use super::elsewhere::Elsewhere;
 use super::late::Late;
 use super::sieve::Sieve;
 use super::stream_names::StreamNames;
-use super::{Backups, Source, failed, random_number};
+use super::{Backups, Source, TRY_AGAIN, failed, random_number};
 use crate::metadata::STORE;
 use crate::services::{deleted_data, peers};
 use backup_file::Head;
@@ -23,16 +26,35 @@ use hermod_data_path::sessions::SESSIONS;
 use inbox_store::{Division, RangeChoice};
 use management::AskError;
 use management::ask;
-use management::model::SessionReplica;
+use management::model::{Recency, SessionReplica, Survivor};
+use metadata_store::View;
 use std::collections::BTreeMap;
 use std::io;
+use std::time::{Duration, Instant};
 use tokio::sync::{mpsc, oneshot};
 
+/// Time in which this node must become as recent as the others were. A store with quorum changes all the time.
+const CATCHES_UP_WITHIN: Duration = Duration::from_secs(2);
+
 impl Backups {
-    /// Returns the replicas of the sessions on this node, for a backup that another node makes.
-    pub(crate) fn session_replicas(&self) -> Option<Vec<SessionReplica>> {
-        own_replicas(&self.node, &self.host)
+    /// Returns the replicas on this node, for a backup that another node makes.
+    pub(crate) fn list_replicas(&self) -> Option<Survivor> {
+        own_listing(&self.node, &self.host, self.store.view())
     }
+}
+
+/// Returns this node's replicas, or `None` while a recovery or promotion replaces one of them.
+fn own_listing(node: &Node, host: &Host, view: &View) -> Option<Survivor> {
+    Some(Survivor { recency: own_recency(node, host, view)?, sessions: own_replicas(node, host)? })
+}
+
+/// Returns how recent this node is, or `None` while a recovery or promotion replaces a replica that decides this.
+fn own_recency(node: &Node, host: &Host, view: &View) -> Option<Recency> {
+    let epoch = node.dist.lineage().map(|range| range.epoch);
+    let changes = view.read_committed(|tables| Ok(tables.head()?.map_or(0, |head| head.changes)));
+    host.readable_replicas(STORE)?;
+    let retained = host.readable_replicas("retain")?.into_iter().filter(|it| it.applied > 0);
+    Some(Recency { settings: epoch.zip(changes.ok()), retained: retained.map(|it| (it.range.epoch, it.applied)).max() })
 }
 
 /// Returns this node's replicas of the ranges in which the sessions are now, except those that never got
@@ -84,20 +106,42 @@ fn replacing() -> KvError {
 struct Listing {
     node: NodeId,
     /// `None` if the request has failed.
-    replicas: Option<Vec<SessionReplica>>,
+    replicas: Option<Survivor>,
     /// Whether the node responds to other calls.
     runs: bool,
 }
 
 impl Listing {
     /// Returns `None` if the node is replacing a replica, so that the backup has to ask again.
-    fn of(node: NodeId, response: Result<Option<Vec<SessionReplica>>, AskError>, runs: bool) -> Option<Self> {
+    fn of(node: NodeId, response: Result<Option<Survivor>, AskError>, runs: bool) -> Option<Self> {
         let replicas = match response {
             Ok(replicas) => Some(replicas?),
             Err(_) => None,
         };
         Some(Self { node, replicas, runs })
     }
+
+    fn recency(&self) -> Recency {
+        self.replicas.as_ref().map(|it| it.recency).unwrap_or_default()
+    }
+
+    fn sessions(&self) -> &[SessionReplica] {
+        self.replicas.as_ref().map(|it| it.sessions.as_slice()).unwrap_or_default()
+    }
+}
+
+/// Returns the most recent node, if it is more recent than `own`.
+fn ahead_of(own: Recency, listings: &[Listing]) -> Option<NodeId> {
+    listings.iter().filter(|it| it.recency() > own).max_by_key(|it| it.recency()).map(|it| it.node)
+}
+
+/// Returns whether a node has seen the move to eight ranges, which this one may have missed. Nodes that have missed a
+/// recovery or promotion don't count, because it may have undone the move.
+fn has_moved(listings: &[Listing]) -> bool {
+    let epoch = |listing: &Listing| listing.recency().settings.map(|(epoch, _)| epoch);
+    let latest = listings.iter().filter_map(epoch).max();
+    let mut replicas = listings.iter().filter(|it| epoch(it) == latest).flat_map(Listing::sessions);
+    replicas.any(|it| Division::of(it.range) == Some(Division::Spread))
 }
 
 /// Ranges to read on each node, and those without a replica.
@@ -110,7 +154,7 @@ type Choice = (BTreeMap<NodeId, Vec<u64>>, Vec<u64>);
 fn choose(ranges: impl Iterator<Item = u64>, listings: &[Listing]) -> Result<Choice, NodeId> {
     let (mut chosen, mut missing) = (BTreeMap::<_, Vec<_>>::new(), Vec::new());
     for range in ranges {
-        let replicas = listings.iter().flat_map(|it| it.replicas.iter().flatten().map(|replica| (it.node, replica)));
+        let replicas = listings.iter().flat_map(|it| it.sessions().iter().map(|replica| (it.node, replica)));
         let candidates = replicas.filter(|(_, replica)| replica.range == range);
         match candidates.max_by_key(|(_, replica)| (replica.epoch, replica.works, replica.applied)) {
             Some((node, _)) => chosen.entry(node).or_default().push(range),
@@ -125,7 +169,7 @@ fn choose(ranges: impl Iterator<Item = u64>, listings: &[Listing]) -> Result<Cho
 
 /// Returns the Raft groups of the chosen replicas.
 fn groups_of(chosen: &BTreeMap<NodeId, Vec<u64>>, listings: &[Listing]) -> Vec<RangeId> {
-    let replicas = listings.iter().flat_map(|it| it.replicas.iter().flatten().map(|replica| (it.node, replica)));
+    let replicas = listings.iter().flat_map(|it| it.sessions().iter().map(|replica| (it.node, replica)));
     replicas
         .filter(|(node, replica)| chosen.get(node).is_some_and(|ranges| ranges.contains(&replica.range)))
         .map(|(_, replica)| RangeId { id: replica.range, lineage: replica.lineage, epoch: replica.epoch })
@@ -133,20 +177,43 @@ fn groups_of(chosen: &BTreeMap<NodeId, Vec<u64>>, listings: &[Listing]) -> Vec<R
 }
 
 impl Source {
-    /// Asks all live nodes for their replicas of the sessions. This node comes last. Returns `None` while one of them
-    /// replaces a replica, which may be the only or the most advanced one of its range.
+    /// Asks all live nodes for their replicas. This node comes last. Returns `None` while one of them replaces a
+    /// replica, which may be the only or the most advanced one of its range.
     async fn listings(&self) -> Option<Vec<Listing>> {
         let mut listings = Vec::new();
         if let Some(membership) = &self.membership {
             let members = membership.cluster.members().borrow().clone();
             let asked = members.live_peers().map(async |member| {
-                let response = peers::ask(&*membership.rpc, member.run.node, ask::SessionReplicas).await;
+                let response = peers::ask(&*membership.rpc, member.run.node, ask::ListReplicas).await;
                 Listing::of(member.run.node, response, member.rpc == Some(true))
             });
             listings = join_all(asked).await.into_iter().collect::<Option<Vec<_>>>()?;
         }
-        listings.push(Listing::of(self.node.run.node, Ok(own_replicas(&self.node, &self.host)), true)?);
+        listings.push(Listing::of(
+            self.node.run.node,
+            Ok(own_listing(&self.node, &self.host, self.store.view())),
+            true,
+        )?);
         Some(listings)
+    }
+
+    /// Waits for this node to become as recent as all `listings`. Returns the most recent node if it does not. Blocks.
+    fn catch_up_with(&self, listings: &[Listing]) -> Result<Option<NodeId>, KvError> {
+        let until = Instant::now() + CATCHES_UP_WITHIN;
+        loop {
+            let own = own_recency(&self.node, &self.host, self.store.view()).ok_or_else(replacing)?;
+            let ahead = ahead_of(own, listings);
+            if ahead.is_none() || Instant::now() >= until {
+                // The deletions of tenants are read from memory. If this fails, the backup has no users either.
+                self.node.refresh_access();
+                return Ok(ahead);
+            }
+            std::thread::sleep(TRY_AGAIN);
+        }
+    }
+
+    fn name_of(&self, node: NodeId) -> String {
+        self.membership.as_ref().map_or_else(|| node.to_string(), |it| it.status.name_of(node))
     }
 
     /// Like [`Source::try_run`], without quorum. Returns false if a node could not open the replicas chosen for it.
@@ -156,12 +223,21 @@ impl Source {
         parts: &mpsc::Sender<io::Result<Bytes>>,
     ) -> Result<bool, KvError> {
         let (node, id) = (&self.node, random_number().map_err(failed)?);
-        let division = own_division(node, &self.host.readable_replicas(SESSIONS).ok_or_else(replacing)?);
+        let listings = self.runtime.block_on(self.listings()).ok_or_else(replacing)?;
+        if let Some(ahead) = self.catch_up_with(&listings)? {
+            // This ends the attempts.
+            *begin = None;
+            let name = self.name_of(ahead);
+            return Err(failed(format!(
+                "node {name} has more recent users, settings or retained messages than this node, and must make it"
+            )));
+        }
+        let replicas = self.host.readable_replicas(SESSIONS).ok_or_else(replacing)?;
+        let division = if has_moved(&listings) { Some(Division::Spread) } else { own_division(node, &replicas) };
         let division = division.ok_or_else(|| failed("this node has found no replica of the sessions"))?;
         let streams = StreamNames::without_quorum(division, || self.stream_names());
-        let listings = self.runtime.block_on(self.listings()).ok_or_else(replacing)?;
         let (mut chosen, missing_ranges) = choose(division.ranges(), &listings).map_err(|unlisted| {
-            let name = self.membership.as_ref().map_or_else(|| unlisted.to_string(), |it| it.status.name_of(unlisted));
+            let name = self.name_of(unlisted);
             failed(format!(
                 "node {name} may have sessions that no other node has, but it is starting or runs release 0.3.0 or \
                  older; upgrade it, or stop it to make a backup without these sessions"
@@ -207,7 +283,44 @@ mod tests {
     /// Returns the listing of a node with these ranges, epochs and applied indexes.
     fn listing(node: u64, replicas: &[(u64, u64, u64)]) -> Listing {
         let replica = |&(range, epoch, applied)| SessionReplica { range, lineage: 1, epoch, works: true, applied };
-        Listing { node: NodeId(node), replicas: Some(replicas.iter().map(replica).collect()), runs: true }
+        let survivor = Survivor { recency: Recency::default(), sessions: replicas.iter().map(replica).collect() };
+        Listing { node: NodeId(node), replicas: Some(survivor), runs: true }
+    }
+
+    fn as_recent_as(recency: Recency, mut listing: Listing) -> Listing {
+        listing.replicas.as_mut().unwrap().recency = recency;
+        listing
+    }
+
+    #[test]
+    fn only_the_most_recent_node_makes_the_backup_and_the_others_name_it() {
+        let ascending = [
+            (None, Some((9, 9))),
+            (Some((1, 4)), Some((1, 90))),
+            (Some((1, 5)), None),
+            (Some((1, 5)), Some((1, 80))),
+            (Some((1, 5)), Some((2, 70))),
+            (Some((2, 3)), Some((1, 60))),
+        ]
+        .map(|(settings, retained)| Recency { settings, retained });
+        let mut listings = vec![Listing { node: NodeId(9), replicas: None, runs: true }];
+        for (node, recency) in (0..).zip(ascending) {
+            listings.push(as_recent_as(recency, listing(node, &[])));
+            assert_eq!(ahead_of(recency, &listings), None, "{recency:?}");
+            for older in ascending.into_iter().take_while(|it| *it != recency) {
+                assert_eq!(ahead_of(older, &listings), Some(NodeId(node)), "{older:?} {recency:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_node_that_has_missed_the_move_learns_of_it_from_the_nodes_of_its_epoch() {
+        let with_range = |range, epoch| {
+            as_recent_as(Recency { settings: Some((epoch, 1)), retained: None }, listing(range, &[(range, 1, 7)]))
+        };
+        assert!(has_moved(&[with_range(8, 1), with_range(0, 1)]));
+        assert!(!has_moved(&[with_range(8, 1), with_range(0, 2)]));
+        assert!(!has_moved(&[with_range(0, 1)]));
     }
 
     #[test]

@@ -110,7 +110,7 @@ pub(super) fn revive_deleted_tenant(site: &mut Site<'_>) -> io::Result<()> {
 /// Makes a backup without quorum, while the only replica of a range has missed the deletion of a tenant and the reuse
 /// of its name. The other replicas then return, so nothing is lost. Deletes the new tenant, and restores it.
 pub(super) fn restore_from_survivors(site: &mut Site<'_>) -> io::Result<()> {
-    // The backup needs a node without that range, and `RecoveryBalancer` would recover it.
+    // The other ranges must have up-to-date replicas left, and `RecoveryBalancer` would recover that range.
     if site.members.len() < 4 || site.setup.is("balancers", "bifromq") {
         return Ok(());
     }
@@ -124,11 +124,15 @@ pub(super) fn restore_from_survivors(site: &mut Site<'_>) -> io::Result<()> {
 
     site.load.fault();
     lost.iter().try_for_each(|node| site.cluster.kill(*node))?;
-    let current = site.draw_working()?;
     site.launch(lagging.node)?;
     site.until(TIMEOUT, |site| Ok(site.cluster.ranges(lagging.node).err().map(|error| error.to_string())))?;
     site.until_dead(lost.len())?;
-    site.insist_at(current, &["backup", "create", &file, "--without-quorum"])?;
+    // The lagging node must refuse, unless the other stores still have quorum and have brought it up to date.
+    let create = ["backup", "create", &file, "--without-quorum"];
+    let attempt = site.cluster.command_as("backup", lagging.node, &create)?;
+    if !site.outcome(attempt)?.0 {
+        site.insist(&create)?;
+    }
     site.load.fault();
     lost.iter().try_for_each(|node| site.launch(*node))?;
     site.until_healthy()?;
