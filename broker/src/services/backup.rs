@@ -345,7 +345,8 @@ impl Source {
         if !self.with_streams {
             return StreamNames::default();
         }
-        StreamNames::new(self.runtime.block_on(self.node.inbox.streams().catalog(None, !self.without_quorum)))
+        let catalog = self.runtime.block_on(self.node.inbox.streams().catalog(None, true));
+        StreamNames::new(catalog.streams.into_values().map(|view| view.stream).collect())
     }
 
     fn head(&self, id: String, at_millis: u64, unconfirmed: Vec<String>) -> Head {

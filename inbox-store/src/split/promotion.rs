@@ -17,7 +17,7 @@ use std::sync::Arc;
 const NOBODY: NodeRun = NodeRun { node: NodeId(0), incarnation: Incarnation(0) };
 
 impl InboxStore {
-    pub(super) fn range_with_id(&self, id: u64) -> Option<&Arc<SessionRange>> {
+    pub(crate) fn range_with_id(&self, id: u64) -> Option<&Arc<SessionRange>> {
         let spread = self.spread.iter().flat_map(|spread| Division::Spread.ranges().zip(spread.ranges.all()));
         Division::Whole.ranges().zip(self.whole.all()).chain(spread).find(|(other, _)| *other == id).map(|(_, it)| it)
     }

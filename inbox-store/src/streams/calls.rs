@@ -287,6 +287,12 @@ impl<'a> Streams<'a> {
         Ok(all.into_iter().flatten().filter(|stream| !self.is_revived(stream)).collect())
     }
 
+    /// Returns the definitions in this node's replica of the range with this number, also those of deleted streams.
+    #[must_use]
+    pub fn definitions_in_replica(self, range: u64) -> Vec<Stream> {
+        self.0.range_with_id(range).map(|range| range.definitions_here()).unwrap_or_default()
+    }
+
     /// Creates, changes or deletes a stream, with [`Self::decide`] and [`Self::spread`].
     ///
     /// # Errors

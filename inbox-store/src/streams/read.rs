@@ -193,7 +193,7 @@ impl SessionRange {
         self.lineage().and_then(|range| range.recovered_at()).map_or(0, |at| at.0)
     }
 
-    fn definitions_here(&self) -> Vec<Stream> {
+    pub(super) fn definitions_here(&self) -> Vec<Stream> {
         self.shared().state.lock().streams.streams.values().map(|state| state.stream.clone()).collect()
     }
 

@@ -57,7 +57,7 @@ pub struct Recency {
 }
 
 /// Progress of a node's replica of a session range.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", default)]
 pub struct SessionReplica {
     /// Number of the range.
@@ -70,6 +70,8 @@ pub struct SessionReplica {
     pub works: bool,
     /// Index of the last Raft log entry that the replica has applied.
     pub applied: u64,
+    /// Definitions of the streams in the replica, as a binary list in base64.
+    pub streams: String,
 }
 
 /// Request to restore a backup.

@@ -5,7 +5,7 @@
 //! it may come from the other side of a split brain.
 
 use base_types::TenantId;
-use inbox_store::{Catalog, Division, name_of_replaced};
+use inbox_store::name_of_replaced;
 use std::collections::{BTreeMap, BTreeSet};
 use stream_api::{Piece, Stage, Stream, StreamId};
 
@@ -21,15 +21,13 @@ pub(super) struct StreamNames {
 }
 
 impl StreamNames {
-    pub(super) fn new(catalog: Catalog) -> Self {
-        let latest = catalog.streams.into_iter().map(|(name, view)| (name, view.stream)).collect();
-        Self { latest, ..Self::default() }
-    }
-
-    /// Returns the names for a backup without quorum. A single range has one stream for each name, and needs no
-    /// catalog, which this node would `read` from a replica that may be much older than the saved one.
-    pub(super) fn without_quorum(division: Division, read: impl FnOnce() -> Self) -> Self {
-        if division == Division::Whole { Self::default() } else { read() }
+    /// Takes the definitions in the replicas that the backup saves. Any other replica may be much older, and the
+    /// revisions of a name begin again once its deleted stream is forgotten.
+    pub(super) fn new(mut definitions: Vec<Stream>) -> Self {
+        definitions.sort_by_key(|it| (it.revision, it.stage == Stage::Open));
+        let mut names = Self::default();
+        names.latest.extend(definitions.into_iter().map(|it| ((it.tenant.clone(), it.name.clone()), it)));
+        names
     }
 
     /// Returns whether a piece belongs in the backup, and renames its stream if another one has the name.
@@ -68,8 +66,7 @@ mod tests {
     }
 
     fn knowing(latest: Stream) -> StreamNames {
-        let latest = BTreeMap::from([((latest.tenant.clone(), latest.name.clone()), latest)]);
-        StreamNames { latest, ..StreamNames::default() }
+        StreamNames::new(vec![latest])
     }
 
     /// Returns the stream under which the backup has a piece with this many messages.
@@ -92,7 +89,7 @@ mod tests {
     #[test]
     fn a_replaced_stream_is_saved_as_a_copy_if_it_has_messages() {
         let (old, new) = (stream(1, 1, Stage::Open), stream(2, 3, Stage::Open));
-        let mut names = knowing(new.clone());
+        let mut names = StreamNames::new(vec![new.clone(), old.clone()]);
         assert_eq!(saved(&mut names, &old, 0), None);
         let copy = saved(&mut names, &old, 1).unwrap();
         assert!(copy.name.starts_with("s-replaced-") && copy.settings.filters.is_empty(), "{copy:?}");
@@ -110,16 +107,6 @@ mod tests {
             (stream(2, 2, Stage::Deleted), true),
         ] {
             assert_eq!(saved(&mut knowing(latest), &own, 1), is_kept.then(|| own.clone()));
-        }
-    }
-
-    #[test]
-    fn a_stale_replica_of_the_single_range_neither_renames_nor_omits_a_stream() {
-        // The revisions of a name begin again once its deleted stream is forgotten.
-        let live = stream(2, 1, Stage::Open);
-        for stale in [stream(1, 5, Stage::Open), stream(2, 5, Stage::Deleted)] {
-            let mut names = StreamNames::without_quorum(Division::Whole, || knowing(stale));
-            assert_eq!(saved(&mut names, &live, 1), Some(live.clone()));
         }
     }
 

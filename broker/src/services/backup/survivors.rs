@@ -19,6 +19,7 @@ use base_kv_api::balance::ReplicaView;
 use base_kv_api::{KvError, RangeId};
 use base_region::{Fill, Handover, Part};
 use base_types::NodeId;
+use base64ct::{Base64, Encoding};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use hermod_data_path::delivery::node::Node;
@@ -31,6 +32,7 @@ use metadata_store::View;
 use std::collections::BTreeMap;
 use std::io;
 use std::time::{Duration, Instant};
+use stream_api::Stream;
 use tokio::sync::{mpsc, oneshot};
 
 /// Time in which this node must become as recent as the others were. A store with quorum changes all the time.
@@ -72,6 +74,7 @@ fn own_replicas(node: &Node, host: &Host) -> Option<Vec<SessionReplica>> {
             epoch: it.range.epoch,
             works: it.fault.is_none(),
             applied: it.applied,
+            streams: encode_streams(&node.inbox.streams().definitions_in_replica(it.range.id)),
         });
     Some(replicas.collect())
 }
@@ -167,13 +170,33 @@ fn choose(ranges: impl Iterator<Item = u64>, listings: &[Listing]) -> Result<Cho
     }
 }
 
-/// Returns the Raft groups of the chosen replicas.
-fn groups_of(chosen: &BTreeMap<NodeId, Vec<u64>>, listings: &[Listing]) -> Vec<RangeId> {
+/// Returns the replicas that were chosen.
+fn replicas_of<'a>(chosen: &BTreeMap<NodeId, Vec<u64>>, listings: &'a [Listing]) -> Vec<&'a SessionReplica> {
     let replicas = listings.iter().flat_map(|it| it.sessions().iter().map(|replica| (it.node, replica)));
     replicas
         .filter(|(node, replica)| chosen.get(node).is_some_and(|ranges| ranges.contains(&replica.range)))
-        .map(|(_, replica)| RangeId { id: replica.range, lineage: replica.lineage, epoch: replica.epoch })
+        .map(|(_, replica)| replica)
         .collect()
+}
+
+/// Returns the Raft groups of the chosen replicas.
+fn groups_of(chosen: &BTreeMap<NodeId, Vec<u64>>, listings: &[Listing]) -> Vec<RangeId> {
+    let replicas = replicas_of(chosen, listings).into_iter();
+    replicas.map(|it| RangeId { id: it.range, lineage: it.lineage, epoch: it.epoch }).collect()
+}
+
+fn encode_streams(definitions: &[Stream]) -> String {
+    Base64::encode_string(&stream_api::encode(&definitions, Vec::new()))
+}
+
+/// Returns the definitions of the streams in the chosen replicas.
+fn streams_of(chosen: &BTreeMap<NodeId, Vec<u64>>, listings: &[Listing]) -> Result<Vec<Stream>, KvError> {
+    let mut all = Vec::new();
+    for replica in replicas_of(chosen, listings) {
+        let bytes = Base64::decode_vec(&replica.streams).map_err(failed)?;
+        all.extend(stream_api::decode::<Vec<Stream>>(&bytes).map_err(failed)?);
+    }
+    Ok(all)
 }
 
 impl Source {
@@ -235,7 +258,6 @@ impl Source {
         let replicas = self.host.readable_replicas(SESSIONS).ok_or_else(replacing)?;
         let division = if has_moved(&listings) { Some(Division::Spread) } else { own_division(node, &replicas) };
         let division = division.ok_or_else(|| failed("this node has found no replica of the sessions"))?;
-        let streams = StreamNames::without_quorum(division, || self.stream_names());
         let (mut chosen, missing_ranges) = choose(division.ranges(), &listings).map_err(|unlisted| {
             let name = self.name_of(unlisted);
             failed(format!(
@@ -246,7 +268,7 @@ impl Source {
         let mut sieve = Sieve {
             deletions: deleted_data::records(self.store.view()),
             groups: groups_of(&chosen, &listings),
-            streams,
+            streams: StreamNames::new(streams_of(&chosen, &listings)?),
             may_lag: true,
         };
         let own = chosen.remove(&node.run.node).unwrap_or_default();
@@ -282,7 +304,14 @@ mod tests {
 
     /// Returns the listing of a node with these ranges, epochs and applied indexes.
     fn listing(node: u64, replicas: &[(u64, u64, u64)]) -> Listing {
-        let replica = |&(range, epoch, applied)| SessionReplica { range, lineage: 1, epoch, works: true, applied };
+        let replica = |&(range, epoch, applied)| SessionReplica {
+            range,
+            lineage: 1,
+            epoch,
+            works: true,
+            applied,
+            streams: String::new(),
+        };
         let survivor = Survivor { recency: Recency::default(), sessions: replicas.iter().map(replica).collect() };
         Listing { node: NodeId(node), replicas: Some(survivor), runs: true }
     }
@@ -348,6 +377,27 @@ mod tests {
         let groups = [(8, 1), (9, 2)].map(|(id, epoch)| RangeId { id, lineage: 1, epoch });
         assert_eq!(groups_of(&chosen, &listings), groups);
         assert_eq!(choose(8..=10, &listings), Ok((chosen, vec![10])));
+    }
+
+    #[test]
+    fn only_the_saved_replicas_decide_the_names_of_streams() {
+        let stream = |id, revision| Stream {
+            tenant: base_types::TenantId::default(),
+            name: "s".to_owned(),
+            id: stream_api::StreamId::new(id),
+            revision,
+            stage: stream_api::Stage::Open,
+            settings: stream_api::Settings::default(),
+        };
+        let having = |definition, mut listing: Listing| {
+            listing.replicas.as_mut().unwrap().sessions[0].streams = encode_streams(&[definition]);
+            listing
+        };
+        // The revisions of a name begin again once its deleted stream is forgotten.
+        let (stale, live) = (stream(1, 5), stream(2, 1));
+        let listings = [having(live.clone(), listing(1, &[(8, 1, 90)])), having(stale, listing(2, &[(8, 1, 7)]))];
+        let (chosen, _) = choose(8..=15, &listings).unwrap();
+        assert_eq!(streams_of(&chosen, &listings).unwrap(), [live]);
     }
 
     #[test]
