@@ -10,7 +10,7 @@ use futures_util::future::try_join_all;
 use inbox_store::Catalog;
 use management::AskError;
 use management::model::{RestoreEnd, Restored};
-use stream_api::{Piece, Settings, Stage, Stream, StreamId, StreamView};
+use stream_api::{Piece, Settings, Stage, Stream, StreamId, StreamView, check_name};
 use tracing::warn;
 
 /// Ending of the name under which a stream is restored if the cluster has another one with its name.
@@ -25,8 +25,10 @@ fn id(backup: &str, stream: &Stream, is_beside: bool) -> StreamId {
     )
 }
 
+/// Returns the name of the copy of a stream. Its id follows from that name, so a shortened one stands for the whole.
 fn name_of_copy(name: &str) -> String {
-    format!("{name:.55}{BESIDE}")
+    let whole = format!("{name}{BESIDE}");
+    if check_name(&whole).is_ok() { whole } else { format!("{name:.38}{BESIDE}-{:016x}", number_from(name)) }
 }
 
 fn comes_from(backup: &str, stream: &Stream) -> bool {
@@ -160,5 +162,21 @@ impl Backups {
             self.streams.define(&Stream { revision: stream.revision + 1, stage: Stage::Open, ..stream }).await?;
         }
         Ok(end)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::name_of_copy;
+    use std::collections::BTreeSet;
+
+    #[test]
+    fn streams_whose_long_names_begin_alike_get_different_copies() {
+        let start = "x".repeat(55);
+        let names = ["", "a", "-orders", "-alarms", "-restored"].map(|end| format!("{start}{end}"));
+        let copies: BTreeSet<_> = names.iter().map(|name| name_of_copy(name)).collect();
+        assert_eq!(copies.len(), names.len(), "{copies:?}");
+        assert!(copies.iter().all(|copy| stream_api::check_name(copy).is_ok()), "{copies:?}");
+        assert_eq!(name_of_copy(&start), format!("{start}-restored"));
     }
 }
