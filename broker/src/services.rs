@@ -8,6 +8,7 @@ pub(crate) mod bans;
 pub(crate) mod bridges;
 mod census;
 pub(crate) mod deleted_data;
+pub(crate) mod deletions;
 pub(crate) mod drain;
 pub(crate) mod editor;
 pub(crate) mod errors;

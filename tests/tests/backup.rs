@@ -573,6 +573,40 @@ fn a_restore_of_another_part_does_not_complete_a_half_restored_stream() -> io::R
 }
 
 #[test]
+fn the_deletion_of_a_tenant_stops_its_restore_until_that_is_repeated() -> io::Result<()> {
+    let node = Node::start_default()?;
+    let data = concat!(env!("CARGO_MANIFEST_DIR"), "/../broker/cli/testdata/mosquitto-2.1.2.db");
+    run(&node, &["import", data, "--tenant", "acme"])?;
+    run(&node, &["backup", "create", "backup", "--tenant", "acme"])?;
+    let (mut reader, mut all) = (Reader::new(fs::File::open(node.scratch().join("backup"))?), Vec::new());
+    while let Some(block) = reader.read().map_err(io::Error::other)? {
+        let Block::Records(block) = block else { continue };
+        records(block).flatten().for_each(|record| record.encode_to(&mut all));
+    }
+    let authorization = format!("Bearer {}", fs::read_to_string(node.data_dir().join("api-token"))?.trim());
+    let ask = |request: &str, body: &[u8]| {
+        hermod_tests::http_bytes(node.http(), request, &[("Authorization", &authorization)], body, LIMIT)
+    };
+    let has_data = || -> io::Result<[bool; 2]> {
+        let [retained, sessions] = ["retained", "sessions"].map(|command| node.run(&[command, "--tenant", "acme"]));
+        Ok([retained?.1.contains("site/kept"), sessions?.1.contains("old")])
+    };
+    let wanted = br#"{ "backup": "1", "atMillis": 1, "only": ["tenant:acme"] }"#;
+    run(&node, &["tenant", "delete", "acme", "--yes"])?;
+    for _ in 0..2 {
+        let begun: serde_json::Value = serde_json::from_str(&ask("POST /api/v1/restore", wanted)?.1)?;
+        let put = format!("PUT /api/v1/restore/{}", begun["run"].as_str().unwrap_or_default());
+        assert_eq!(ask(&put, &all)?.0, 200);
+        assert_eq!(has_data()?, [true; 2]);
+        run(&node, &["tenant", "delete", "acme", "--yes"])?;
+        let (status, why) = ask(&put, &all)?;
+        assert!(status == 409 && why.contains("was deleted during the restore"), "{status}: {why}");
+        assert_eq!(has_data()?, [false; 2]);
+    }
+    Ok(())
+}
+
+#[test]
 fn two_backups_to_one_file_at_once_leave_one_complete_backup() -> io::Result<()> {
     let ((mut slow, _), other) = (backed_up_pump()?, Node::start_default()?);
     let scratch = TempDir::new()?;

@@ -7,6 +7,7 @@ use super::convert::session;
 use super::{Backups, commit_everywhere, random_number};
 use crate::cluster::SharedSettings;
 use crate::services::bridges::Bridges;
+use crate::services::deletions::Deletions;
 use crate::services::errors::{not_agreed, not_retained};
 use backup_file::{Record, SettingKind, StoredWill, fits, records};
 use base_types::{ClientKey, Message, TenantId, WallMs};
@@ -65,6 +66,9 @@ struct Progress {
     /// Names of the bridges that this partial restore adds, see [`waiting_bridges`].
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     bridges: BTreeSet<String>,
+    /// Deletions of tenants that preceded the restore. Releases before 0.4.0 don't note them.
+    #[serde(default)]
+    deletions: Option<Deletions>,
 }
 
 impl Progress {
@@ -231,23 +235,47 @@ impl Backups {
         self.notes.set(&progress.name(), json!(progress)).await.map_err(not_agreed)
     }
 
+    /// Returns the deletions of the tenants to which a restore writes.
+    async fn deletions(&self, progress: &Progress) -> Result<Deletions, AskError> {
+        let tenant = (!progress.is_whole()).then(|| progress.tenant());
+        Deletions::learn(&self.store, tenant.as_deref()).await
+    }
+
+    /// Fails if a tenant to which a restore writes was deleted since it began.
+    async fn check_deletions(&self, progress: &Progress) -> Result<(), AskError> {
+        let Some(earlier) = &progress.deletions else { return Ok(()) };
+        self.deletions(progress).await?.refuse_new(earlier, "restore")
+    }
+
     /// Begins a restore, or continues the same one after an interruption.
     pub(crate) async fn begin_restore(&self, wanted: ToRestore) -> Result<Restore, AskError> {
-        if let Some(progress) = Progress::all(&self.notes).into_iter().find(|progress| progress.wanted == wanted) {
-            let run = progress.run.clone();
-            self.note_restore(progress).await?;
-            return Ok(Restore { run, goes_on: true });
-        }
-        if wanted.only.is_empty() {
-            self.refuse_data(WallMs(wanted.at_millis)).await?;
-        }
-        let run = random_number().map_err(|error| AskError::Failed(error.to_string()))?;
-        let progress =
-            Progress { run: run.clone(), wanted, active_millis: 0, is_of_tenant: false, bridges: BTreeSet::new() };
-        // A later request of this restore may reach an older node.
-        let is_of_tenant = !progress.is_whole() && self.host.log_format().writes() >= metadata_store::LOG_FORMAT;
-        self.note_restore(Progress { is_of_tenant, ..progress }).await?;
-        Ok(Restore { run, goes_on: false })
+        let fresh = random_number().map_err(|error| AskError::Failed(error.to_string()))?;
+        let begun = Progress::all(&self.notes).into_iter().find(|progress| progress.wanted == wanted);
+        let progress = if let Some(begun) = begun {
+            begun
+        } else {
+            if wanted.only.is_empty() {
+                self.refuse_data(WallMs(wanted.at_millis)).await?;
+            }
+            // A later request of this restore may reach an older node.
+            let is_of_tenant = !wanted.only.is_empty() && self.host.log_format().writes() >= metadata_store::LOG_FORMAT;
+            Progress {
+                run: fresh.clone(),
+                wanted,
+                active_millis: 0,
+                is_of_tenant,
+                bridges: BTreeSet::new(),
+                deletions: None,
+            }
+        };
+        let deletions = self.deletions(&progress).await?;
+        // Under the old number, the stores would skip the sessions that a deletion of the tenant has removed since.
+        let is_undone = !progress.is_whole()
+            && progress.deletions.as_ref().is_some_and(|earlier| deletions.refuse_new(earlier, "restore").is_err());
+        let goes_on = progress.run != fresh && !is_undone;
+        let run = if goes_on { progress.run.clone() } else { fresh };
+        self.note_restore(Progress { run: run.clone(), deletions: Some(deletions), ..progress }).await?;
+        Ok(Restore { run, goes_on })
     }
 
     /// Returns whether the cluster has only what clients have stored after the moment `backup`, because they were back
@@ -323,8 +351,16 @@ impl Backups {
     /// Adds records of a backup to the stores. Returns what they did not have before, if that is known.
     pub(crate) async fn restore_records(&self, run: &str, block: Bytes) -> Result<Option<Restored>, AskError> {
         let (progress, source) = self.restore_goes_on(run).await?;
-        let (is_whole, backup, now) = (progress.is_whole(), progress.wanted.backup.clone(), self.node.clock.wall());
+        self.check_deletions(&progress).await?;
         self.route_search.forget(run);
+        let added = Box::pin(self.add_records(progress.clone(), source, block)).await;
+        // A request that has failed may have added data too.
+        self.check_deletions(&progress).await?;
+        added
+    }
+
+    async fn add_records(&self, progress: Progress, source: u64, block: Bytes) -> Result<Option<Restored>, AskError> {
+        let (is_whole, backup, now) = (progress.is_whole(), progress.wanted.backup.clone(), self.node.clock.wall());
         let Sorted { mut sessions, mut wills, retained, settings, bridges, streams } = Sorted::read(block, source)?;
         let mut added =
             self.restore_settings(settings).await? + self.restore_streams(streams, &backup, is_whole).await?;

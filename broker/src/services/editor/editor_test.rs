@@ -1,11 +1,14 @@
 //! Tests of changes through a node that is cut off, and so lacks what the other nodes have committed.
 
 use super::*;
+use crate::services::deleted_data;
+use crate::services::deletions::Deletions;
 use crate::services::tenants::begin_deletion;
 use base_kv_api::testing::MemGroup;
 use base_kv_api::{ApplyCx, Coproc, KvError, KvRead, KvSpace};
 use base_types::{ManualClock, NodeId, WallMs};
 use bytes::Bytes;
+use hermod_data_path::delivery::revived::DeletedBelow;
 use metadata_store::MetadataCoproc;
 use std::sync::Arc;
 use tempfile::TempDir;
@@ -158,4 +161,26 @@ async fn a_token_is_confirmed_only_by_a_quorum_and_not_after_its_replacement() {
     assert_eq!(Editor::committing(&nodes.cut_off, None).confirm_token().await, Ok(()));
     nodes.group.release(1);
     assert!(matches!(editor.confirm_token().await, Err(AskError::Status(StatusCode::UNAUTHORIZED, _))));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_writer_learns_of_each_later_deletion_of_its_tenant_or_fails() {
+    let nodes = Partition::new().await;
+    let delete = |draft: &mut Draft<'_>| begin_deletion(draft, &acme());
+    let enable = |draft: &mut Draft<'_>| draft.put(deletion_of(&acme()), REUSED.to_owned(), None);
+    nodes.commit(delete).await;
+    let earlier = Deletions::learn(&nodes.leader, Some("acme")).await.unwrap();
+    let is_stopped = async |tenant: Option<&str>| {
+        Deletions::learn(&nodes.leader, tenant).await.unwrap().refuse_new(&earlier, "test").is_err()
+    };
+    nodes.commit(enable).await;
+    assert!(!is_stopped(Some("acme")).await, "the tenant was only enabled");
+    nodes.commit(delete).await;
+    assert!(is_stopped(Some("acme")).await);
+    assert!(!is_stopped(None).await, "a full restore writes such rows itself");
+    nodes.commit(|draft| deleted_data::record(draft, &acme(), (&[], &DeletedBelow::default()), 1)).await;
+    nodes.commit(enable).await;
+    assert!(is_stopped(Some("acme")).await && is_stopped(None).await, "the name was reused");
+    assert!(!is_stopped(Some("other")).await);
+    assert!(Deletions::learn(&nodes.cut_off, Some("acme")).await.is_err());
 }
