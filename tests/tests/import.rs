@@ -90,6 +90,8 @@ fn the_data_goes_to_the_wanted_tenant() -> io::Result<()> {
 
     // A trial import must not make later ones skip the sessions.
     assert!(node.run(&["tenant", "delete", "acme", "--yes"])?.0);
+    let (is_imported, why) = node.run(&["import", &file.display().to_string(), "--tenant", "acme"])?;
+    assert!(!is_imported && why.contains("was deleted"), "{why}");
     assert!(node.run(&["tenant", "unset", "acme", "Enabled"])?.0);
     for tenant in ["default", "acme"] {
         assert!(node.run(&["import", &file.display().to_string(), "--tenant", tenant])?.0);

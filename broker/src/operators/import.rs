@@ -2,6 +2,8 @@
 
 use super::Nodes;
 use super::messages::{check_conditions, publish_message};
+use crate::services::deletions::Deletions;
+use crate::services::editor::{DELETED, check_deletion, deletion_of};
 use crate::services::errors::not_retained;
 use base_types::{ClientId, ClientKey, Message, SubscriptionFilter, SubscriptionOptions, TenantId, WallMs};
 use base64ct::{Base64, Encoding};
@@ -50,8 +52,18 @@ fn stable_hash(text: &str) -> u64 {
 }
 
 impl Nodes {
-    /// Adds a part of the data of another broker to a tenant.
+    /// Adds a part of the data of another broker to a tenant, unless that is deleted.
     pub(super) async fn import(&self, tenant: &TenantId, data: ForeignData) -> Result<ImportResult, AskError> {
+        let earlier = Deletions::learn(&self.metadata.store, Some(tenant.as_str())).await?;
+        let is_deleted = self.metadata.view().cached_row(&deletion_of(tenant)).is_some_and(|row| row.value == DELETED);
+        check_deletion(is_deleted, tenant)?;
+        let imported = Box::pin(self.add_foreign(tenant, data)).await;
+        // A request that has failed may have added data too.
+        Deletions::learn(&self.metadata.store, Some(tenant.as_str())).await?.refuse_new(&earlier, "import")?;
+        imported
+    }
+
+    async fn add_foreign(&self, tenant: &TenantId, data: ForeignData) -> Result<ImportResult, AskError> {
         let source = u64::from_str_radix(&data.source, 16).ok().filter(|_| data.source.len() == 16);
         let source = self.source_in(tenant, valid(source, "the field source")?);
         let mut left_out = Vec::new();
