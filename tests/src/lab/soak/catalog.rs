@@ -175,7 +175,12 @@ pub(super) static KINDS: &[Kind] = &[
         &[("jobs", &["live", "queued", "in-power-cut", "at-renewal"])],
     ),
     action("try-hostile-names", Access, names::probe, &[]),
-    action("move-tenant", Access, tenants::export_delete_restore, &[("command", &["restore", "delete"]), HOW]),
+    action(
+        "move-tenant",
+        Access,
+        tenants::export_delete_restore,
+        &[("command", &["restore", "delete"]), ("deleted", &["idle", "in-restore"]), HOW],
+    ),
     action("seek-stream", Streams, streams::seek, &[("to", &["first", "now"]), HOW]),
     action("fill-stream", Streams, streams::fill, &[("quota", &["ample", "tight"])]),
     action(

@@ -3,6 +3,7 @@
 
 use super::site::Site;
 use crate::lab::cluster::TOKEN;
+use crate::lab::findings::Breach;
 use crate::wire::{self, Connect, Level};
 use crate::{Client, http};
 use serde_json::{Value, json};
@@ -77,7 +78,11 @@ pub(super) fn export_delete_restore(site: &mut Site<'_>) -> io::Result<()> {
     let ids = site.without_fault(fill)?;
     let file = site.fresh_file();
     site.insist(&["backup", "create", &file, "--tenant", MOVED])?;
+    let begun = site.step.is("deleted", "in-restore").then(|| site.without_fault(begin_restore)).transpose()?;
     site.carry_out_as("delete", &delete, &is_absent)?;
+    if let Some(next_part) = begun {
+        site.without_fault(|site| check_stopped(site, next_part))?;
+    }
     site.carry_out_as("restore", &["restore", &file, "--tenant", MOVED], &[])?;
     site.without_fault(|site| {
         site.insist(&["tenant", "unset", MOVED, "Enabled"])?;
@@ -95,6 +100,25 @@ pub(super) fn export_delete_restore(site: &mut Site<'_>) -> io::Result<()> {
         }
         Ok(())
     })
+}
+
+/// Begins a restore of the moved tenant, and returns the request for its next part.
+fn begin_restore(site: &mut Site<'_>) -> io::Result<String> {
+    let wanted = json!({"backup": site.fresh_name(), "atMillis": 1, "only": [format!("tenant:{MOVED}")]});
+    let begun = ask(site, "POST /api/v1/restore".to_owned(), wanted)?;
+    Ok(format!("PUT /api/v1/restore/{}", begun["run"].as_str().unwrap_or_default()))
+}
+
+/// Checks that a restore gets no further after the deletion of its tenant (P13).
+fn check_stopped(site: &mut Site<'_>, next_part: String) -> io::Result<()> {
+    let goes_on = site.retry(move |_, api| match request(api, &next_part, &Value::Null) {
+        Err(error) if error.to_string().contains("was deleted during the restore") => Ok(false),
+        other => other.map(|_| true),
+    })?;
+    if goes_on {
+        site.load.report(Breach::Access, format!("the restore of {MOVED} goes on after the tenant's deletion"));
+    }
+    Ok(())
 }
 
 /// Creates sessions that subscribe to all topics and have one waiting message. Returns their client ids.
