@@ -25,7 +25,7 @@ use parking_lot::RwLock;
 use quotas::Limits;
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering};
 use usage::Meter;
 
 /// Settings and counters of a tenant on this node.
@@ -33,6 +33,8 @@ use usage::Meter;
 pub struct Tenant {
     pub id: TenantId,
     settings: ArcSwap<Settings>,
+    /// Number of times that the tenant has been enabled again.
+    reopenings: AtomicU32,
     pub meter: Meter,
     limits: Limits,
     /// Messages that wait for their commit.
@@ -44,7 +46,8 @@ pub struct Tenant {
 impl Tenant {
     fn new(id: TenantId, settings: Arc<Settings>, shards: usize) -> Arc<Self> {
         let (limits, [commits, deliveries]) = (Limits::default(), [COMMITS_MIN, DELIVERIES_MIN].map(Backlog::new));
-        let tenant = Self { id, settings: settings.into(), meter: Meter::new(shards), limits, commits, deliveries };
+        let (reopenings, meter) = (AtomicU32::new(0), Meter::new(shards));
+        let tenant = Self { id, settings: settings.into(), reopenings, meter, limits, commits, deliveries };
         tenant.update_limits(&tenant.meter.tally());
         Arc::new(tenant)
     }
@@ -52,6 +55,11 @@ impl Tenant {
     /// Returns the settings in force. A connection keeps some of those of its CONNECT ([`Settings::updated`]).
     pub fn settings(&self) -> Guard<Arc<Settings>> {
         self.settings.load()
+    }
+
+    /// Returns how often the tenant has been enabled again. Each time, its name may have passed to a new tenant.
+    pub(crate) fn reopenings(&self) -> u32 {
+        self.reopenings.load(Ordering::SeqCst)
     }
 }
 
@@ -154,7 +162,11 @@ impl Tenants {
     pub fn configure(&self, own: &HashMap<TenantId, Arc<Settings>>) {
         let configured: Vec<_> = own.keys().map(|id| self.find(id)).collect();
         for tenant in self.all() {
-            tenant.settings.store(own.get(&tenant.id).map_or_else(|| self.defaults.load_full(), Arc::clone));
+            let settings = own.get(&tenant.id).map_or_else(|| self.defaults.load_full(), Arc::clone);
+            if settings.enabled && !tenant.settings().enabled {
+                tenant.reopenings.fetch_add(1, Ordering::SeqCst);
+            }
+            tenant.settings.store(settings);
             tenant.update_limits(&tenant.meter.tally());
         }
         drop(configured);

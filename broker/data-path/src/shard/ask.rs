@@ -306,13 +306,18 @@ mod tests {
 
     #[tokio::test]
     async fn a_message_that_waits_for_the_service_does_not_outlast_the_access_of_its_publisher() {
-        for change in ["ban", "rule", "tenant", "replaced tenant"] {
+        for change in ["ban", "rule", "tenant", "replaced tenant", "replaced tenant after the end"] {
             let waiting = waiting_message().await;
             let (node, tenant) = (&waiting.cluster.members[0].node, TenantId::default());
             let set_enabled = |enabled| {
                 let settings = Settings { enabled, ..Settings::default() };
                 node.tenants.configure(&[(TenantId::default(), Arc::new(settings))].into());
             };
+            if change.ends_with("after the end") {
+                let id = ClientKey { tenant: tenant.clone(), client: ClientId::new("device").unwrap() };
+                node.disconnect(node.registry.find(&id).unwrap(), ReasonCode::AdministrativeAction, WillFate::Discard);
+                node.shards_have_delivered().await;
+            }
             match change {
                 "ban" => node.bans.set(&tenant, BanKind::Client, "device", Some(WallMs(u64::MAX))),
                 "rule" => {
@@ -323,7 +328,7 @@ mod tests {
             }
             node.recheck_access();
             node.shards_have_delivered().await;
-            if change == "replaced tenant" {
+            if change.starts_with("replaced tenant") {
                 set_enabled(true);
             }
             waiting.permits.add_permits(1);

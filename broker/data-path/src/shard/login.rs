@@ -30,6 +30,8 @@ const CHECK_EVERY: Duration = Duration::from_secs(1);
 pub(super) struct Identity {
     /// The default tenant until the login.
     pub(super) tenant: Arc<Tenant>,
+    /// Value of [`Tenant::reopenings`] at the login.
+    reopenings: u32,
     /// Verified user name; empty for an anonymous client. For a refused client, the name that it sent.
     pub(super) user: ByteString,
     /// User name in CONNECT, if it is not the verified one. It is only compared with bans, and gives no permissions.
@@ -77,6 +79,7 @@ impl Identity {
     /// Returns the identity of a client that has not logged in.
     pub(super) fn new(tenant: Arc<Tenant>) -> Self {
         Self {
+            reopenings: tenant.reopenings(),
             tenant,
             user: ByteString::new(),
             sent_user: None,
@@ -90,6 +93,11 @@ impl Identity {
             coverage: Coverage::Unused,
             connect_info: None,
         }
+    }
+
+    /// Returns whether the client's tenant has been disabled or deleted since the login, even if it is enabled again.
+    pub(super) fn has_lost_tenant(&self) -> bool {
+        !self.tenant.settings().enabled || self.tenant.reopenings() != self.reopenings
     }
 
     /// Returns the current permissions of the client. Compiles them again if a rule may have changed.
@@ -323,6 +331,7 @@ impl Shard {
             conn.identity.tenant = self.node.tenants.find(&tenant);
             conn.turn.share = self.shares.of(&conn.identity.tenant);
             let settings = Arc::clone(&conn.identity.tenant.settings());
+            conn.identity.reopenings = conn.identity.tenant.reopenings();
             conn.session.use_settings(if conn.identity.bridge.is_some() { for_bridge(&settings) } else { settings });
             conn.input.set_max_packet_size(conn.session.settings().max_packet_size());
             conn.identity.user = user.map_or_else(ByteString::new, |user| user.as_bytestring().clone());

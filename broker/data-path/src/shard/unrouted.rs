@@ -7,7 +7,6 @@ use super::{Moment, Shard};
 use crate::delivery::confirmation::FRESH_WAIT;
 use crate::delivery::gate::{Closed, Entrance, Pass};
 use crate::records::counters;
-use crate::records::refusals::Reason;
 use base_types::{QoS, TopicName};
 use inbox_api::{SessionVersion, WillFate};
 use mqtt_auth::Ruling;
@@ -277,9 +276,7 @@ impl Shard {
     fn is_shut_out(&self, conn: &mut Conn) -> bool {
         self.find_ban(conn, None).is_some()
             || conn.has_revoked_certificate()
-            || !conn.identity.tenant.settings().enabled
-            // A new tenant may have taken the name of a deleted one.
-            || conn.report.refusal == Some(Reason::TenantDisabled)
+            || conn.identity.has_lost_tenant()
             || !conn.identity.permissions(&self.node.access).may_connect()
     }
 
