@@ -83,6 +83,8 @@ mod streams;
 mod subscribe;
 mod subscribe_order;
 mod takeover;
+#[cfg(test)]
+mod takeover_test;
 mod throttle;
 mod timers;
 mod topic_order;

@@ -134,12 +134,16 @@ impl Shard {
                 Some(tenant) => Some(self.node.other_nodes.recount(&tenant, &client.client).await),
                 None => None,
             };
+            if self.is_overtaken(&conn.borrow()) {
+                self.drop_requests(&mut conn.borrow_mut());
+                break;
+            }
             let at = self.moment();
             let request = conn.borrow_mut().rare().asking.requests.pop_front();
             match request {
                 Some(Asked::Publish(published)) => {
                     self.publish_decided(conn, at, published, &rulings);
-                    conn.borrow_mut().release_will();
+                    conn.borrow_mut().notify_if_routed();
                 }
                 Some(Asked::Subscribe(op, entries)) => {
                     let allowed: Vec<_> = rulings.iter().map(|ruling| *ruling == Ruling::Allowed).collect();
@@ -172,12 +176,12 @@ impl Shard {
         self.needs_recount(conn, entries).then(|| Arc::clone(&conn.identity.tenant))
     }
 
-    /// Returns whether a newer connection has taken the session while the will waited, which settles the will.
-    fn is_behind_will(&self, conn: &Conn) -> bool {
-        let Some((version, _)) = conn.publishing().and_then(|publishing| publishing.routed.as_ref()) else {
-            return false;
-        };
-        conn.identity.key().is_some_and(|id| !self.node.inbox.owns(&id, *version))
+    /// Drops the requests of an ended connection, and counts the messages that its client does not send again.
+    fn drop_requests(&self, conn: &mut Conn) {
+        let asking = &mut conn.rare().asking;
+        self.count_dropped(counters::UNAVAILABLE, asking.messages().filter(|next| next.op.is_none()).count() as u64);
+        asking.requests.clear();
+        conn.notify_if_routed();
     }
 
     fn publish_decided(
@@ -190,9 +194,6 @@ impl Shard {
         let ruling = rulings.first().copied().filter(|_| published.is_allowed()).unwrap_or(Ruling::Denied);
         let mut published = Published { ruling, ..published };
         self.authorize_again(conn, slice::from_mut(&mut published));
-        if published.op.is_none() && published.is_allowed() && self.is_behind_will(&conn.borrow()) {
-            return self.count_dropped(counters::UNAVAILABLE, 1);
-        }
         let is_connected = conn.borrow().is_open() && conn.borrow().session.is_connected();
         // Without its session, a message with QoS 1 or 2 can't be acknowledged, so the client sends it again.
         if is_connected || published.op.is_none() {

@@ -32,6 +32,7 @@ impl Shard {
             ShardCommand::Replaced(session) => {
                 // The store decides who owns a stored session.
                 if self.find(session).is_some_and(|conn| conn.borrow().attachment.inbox.is_none()) {
+                    self.mark_overtaken(session);
                     self.end_session(session, ReasonCode::SessionTakenOver, WillFate::Publish, None);
                 }
             }
@@ -77,7 +78,10 @@ impl Shard {
         {
             // A takeover has settled the will. After a recovery, the store may still count this client as connected.
             let will = match reason {
-                ReasonCode::SessionTakenOver => WillFate::Discard,
+                ReasonCode::SessionTakenOver => {
+                    self.mark_overtaken(session);
+                    WillFate::Discard
+                }
                 _ => WillFate::Defer { secs: DEFERRED_SECS },
             };
             self.dispatch_to(&conn, Event::Disconnect { reason, will });

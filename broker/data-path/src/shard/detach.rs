@@ -5,7 +5,7 @@ use super::connection::Conn;
 use crate::delivery::detach;
 use crate::delivery::live::SessionRef;
 use crate::records::counters;
-use base_types::{Message, QoS, SubscriptionFilter, TopicName, WallMs};
+use base_types::{ClientKey, Message, QoS, SubscriptionFilter, TopicName, WallMs};
 use bytes::Bytes;
 use bytestring::ByteString;
 use inbox_api::{Detach, SessionRules, WillFate};
@@ -67,18 +67,13 @@ impl Shard {
         let (claimed, inbox) = (conn.identity.claimed(), conn.inbox());
         self.unclaim(conn);
         conn.attachment.inbox = None;
-        let Some((inbox, version)) = inbox else {
-            if let Some(id) = claimed {
-                node.release(&id, me);
-            }
-            return self.released(me);
-        };
         if let Some(id) = &claimed {
             node.registry.close(id, me);
         }
+        let Some((inbox, version)) = inbox else { return self.release_after(conn.when_routed(None), me, claimed) };
         let has_will = conn.rare.as_ref().is_some_and(|rare| rare.will_target.is_some());
         let will = self.authorize_will(conn, will);
-        let publisher = self.find(me).filter(|_| has_will && will == WillFate::Publish);
+        let (publisher, waiting_will) = (self.find(me), (has_will && will == WillFate::Publish).then_some(version));
         let has_disconnected = matches!(will, WillFate::Defer { .. }).then(|| {
             let (discard_will, has_disconnected) = oneshot::channel();
             conn.rare().discard_will = Some(discard_will);
@@ -89,25 +84,20 @@ impl Shard {
         let (shard, detaching) = (Rc::clone(self), self.detaching.token());
         self.releasing.borrow_mut().entry(me).or_default();
         super::SHARD.spawn_local(async move {
-            let routed = publisher.and_then(|conn| conn.borrow_mut().when_routed(version));
+            let mut routed = publisher.and_then(|conn| conn.borrow_mut().when_routed(waiting_will));
             if let Some(passed_on) = passed_on {
                 passed_on.await;
             }
             if let Some(differences) = differences {
                 Box::pin(shard.correct_later(differences)).await;
             }
-            // The will must not overtake messages that wait for a confirmation or a service.
-            if let Some(routed) = routed {
+            // The will must not overtake messages that wait for a confirmation or a service. In other cases the
+            // store must learn of the end first, or a takeover would publish the will.
+            if let Some(routed) = routed.take_if(|_| waiting_will.is_some()) {
                 drop(routed.await);
             }
             let detach = Detach { inbox: inbox.clone(), version, expiry_secs, will };
-            let after_first = || {
-                if let Some(id) = claimed {
-                    node.release(&id, me);
-                }
-                shard.released(me);
-            };
-            detach::detach(&node, detach, after_first).await;
+            detach::detach(&node, detach, || shard.release_after(routed, me, claimed)).await;
             if let Some(has_disconnected) = has_disconnected
                 && has_disconnected.await.is_ok()
             {
@@ -115,6 +105,23 @@ impl Shard {
             }
             drop(detaching);
         });
+    }
+
+    /// Frees the client id of an ended connection once its waiting messages are `routed`, so that they precede those of
+    /// the client's next connection.
+    fn release_after(self: &Rc<Self>, routed: Option<oneshot::Receiver<()>>, me: SessionRef, id: Option<ClientKey>) {
+        let Some(routed) = routed else {
+            if let Some(id) = id {
+                self.node.release(&id, me);
+            }
+            return self.released(me);
+        };
+        self.releasing.borrow_mut().entry(me).or_default();
+        let shard = Rc::clone(self);
+        super::SHARD.spawn_local(self.detaching.track_future(async move {
+            drop(routed.await);
+            shard.release_after(None, me, id);
+        }));
     }
 
     /// Discards a will that only the connection knows to be denied, for example that of a client with a JWT. All other

@@ -57,8 +57,8 @@ pub(super) struct Publishing {
     pub(super) unrouted: Unrouted,
     /// Whether `unrouted` takes too long for a DISCONNECT to wait behind it.
     pub(super) is_slow: bool,
-    /// Wait of the connection's will; see [`Conn::when_routed`].
-    pub(super) routed: Option<(SessionVersion, oneshot::Sender<()>)>,
+    /// Wait of the connection's will, or of the release of its session; see [`Conn::when_routed`].
+    pub(super) routed: Option<(Option<SessionVersion>, oneshot::Sender<()>)>,
     /// Messages that are being committed, in the order in which the client sent them.
     pub(super) committing: VecDeque<Committing>,
     /// Whether a task waits for the commits of these messages.

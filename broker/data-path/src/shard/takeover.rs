@@ -39,6 +39,20 @@ impl Shard {
         }
     }
 
+    /// Records that a newer connection of the client has its session already, and so does not wait for this one.
+    pub(super) fn mark_overtaken(&self, session: SessionRef) {
+        self.when_released(session, oneshot::channel().0);
+    }
+
+    /// Returns whether the waiting messages of an ended connection could arrive after its will, or after messages of a
+    /// newer connection. This is so once somebody has stopped waiting for the release of its session.
+    pub(super) fn is_overtaken(&self, conn: &Conn) -> bool {
+        let Some((will, _)) = conn.publishing().and_then(|publishing| publishing.routed.as_ref()) else { return false };
+        let is_settled = |version| conn.identity.key().is_some_and(|id| !self.node.inbox.owns(&id, version));
+        let releasing = self.releasing.borrow();
+        will.is_some_and(is_settled) || releasing.get(&conn.me).into_iter().flatten().any(oneshot::Sender::is_closed)
+    }
+
     /// Handles the packets that have arrived from a connection that is being taken over. The client may have sent a
     /// message and DISCONNECT just before it connected again, and its will must not be published then.
     pub(super) fn read_last_packets(self: &Rc<Self>, conn: &Rc<RefCell<Conn>>) {

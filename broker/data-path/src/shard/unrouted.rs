@@ -102,18 +102,18 @@ impl Conn {
         })
     }
 
-    /// Returns a receiver that completes when no message with QoS 0 waits any more, or `None` if none does. `version`
-    /// is the one with which the connection has stored its will.
-    pub(super) fn when_routed(&mut self, version: SessionVersion) -> Option<oneshot::Receiver<()>> {
+    /// Returns a receiver that completes when no message with QoS 0 waits any more, or `None` if none does. If the
+    /// will waits too, `will` is the version with which the connection has stored it.
+    pub(super) fn when_routed(&mut self, will: Option<SessionVersion>) -> Option<oneshot::Receiver<()>> {
         self.has_waiting_qos_0().then(|| {
             let (routed, receiver) = oneshot::channel();
-            self.rare().publishing.routed = Some((version, routed));
+            self.rare().publishing.routed = Some((will, routed));
             receiver
         })
     }
 
-    /// Ends the wait of the will, unless a message must still precede it.
-    pub(super) fn release_will(&mut self) {
+    /// Ends the wait of [`Self::when_routed`], unless a message with QoS 0 still waits.
+    pub(super) fn notify_if_routed(&mut self) {
         if !self.has_waiting_qos_0() {
             self.rare().publishing.routed = None;
         }
@@ -198,7 +198,7 @@ impl Shard {
             );
             if is_last {
                 // A will, SUBSCRIBE or DISCONNECT may have waited for these messages.
-                conn.borrow_mut().release_will();
+                conn.borrow_mut().notify_if_routed();
                 conn.borrow_mut().wake_if_needed();
                 return;
             }
@@ -233,6 +233,12 @@ impl Shard {
             // repeated QoS 2 message could not be recognized. A client that publishes with QoS 0 may disconnect at
             // once.
             waited.retain(|next| next.op.is_none());
+            if self.is_overtaken(&conn.borrow()) {
+                // The store keeps a retained message from replacing a newer one.
+                let before = waited.len();
+                waited.retain(|next| next.message.retain);
+                self.count_dropped(counters::UNAVAILABLE, (before - waited.len()) as u64);
+            }
             if waited.is_empty() {
                 return;
             }
