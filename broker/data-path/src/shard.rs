@@ -31,6 +31,7 @@
 //! - `accept` begins a connection with the handshake of its transport. `login` authenticates the client.
 //! - `takeover` ends an older connection of the client. `attach` then takes over the session, and `detach` releases it
 //!   in the end.
+//! - `skim` looks through the packets that an ended connection has not handled.
 //! - `connection` contains the state of all steps.
 //! - `deadlines`, `timers` and `throttle` decide when a connection must wait or end.
 //! - `turns` divides the time of the thread between tenants and connections. `hand_over` limits what a tenant passes to
@@ -79,6 +80,7 @@ mod retained;
 mod review;
 mod serve;
 mod session;
+mod skim;
 mod streams;
 mod subscribe;
 mod subscribe_order;

@@ -24,6 +24,8 @@ pub(super) struct Asking {
     requests: VecDeque<Asked>,
     /// Whether a task waits for the service and performs the requests.
     is_busy: bool,
+    /// Number of waiting requests from which reading pauses. It is 0 until a takeover reads the last packets.
+    pub(super) room: usize,
 }
 
 impl Asking {
@@ -84,6 +86,11 @@ impl Conn {
     /// Returns whether a request of the client waits for the decision of a service.
     pub(super) fn is_asking(&self) -> bool {
         self.rare.as_ref().is_some_and(|rare| rare.asking.is_busy)
+    }
+
+    /// Returns whether further packets of the client must wait for the decision of a service.
+    pub(super) fn is_paused_by_service(&self) -> bool {
+        self.rare.as_ref().is_some_and(|rare| rare.asking.is_busy && rare.asking.requests.len() >= rare.asking.room)
     }
 
     /// Returns whether the client may publish a message, or `None` if a service has to be asked. A message also has to

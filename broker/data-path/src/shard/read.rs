@@ -32,7 +32,8 @@ const COPIED_MAX: usize = 16 * 1024;
 
 /// Received bytes that are not decoded yet, and the limits for reading more.
 pub(super) struct Input {
-    decoder: Decoder,
+    pub(super) decoder: Decoder,
+    pub(super) stage: Stage,
     /// Bytes of an incomplete packet, or of packets that must wait.
     pub(super) bytes: BytesMut,
     /// Deadline for the next bytes of the incomplete packet that `bytes` begins with.
@@ -45,6 +46,16 @@ pub(super) struct Input {
     pub(super) is_paused: bool,
     /// Whether `bytes` begins with a PUBLISH that did not fit into the last step.
     pub(super) has_more: bool,
+}
+
+/// Use of the received bytes of a connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Stage {
+    Idle,
+    /// The bytes are being decoded, and are not in [`Input::bytes`] meanwhile.
+    Decoding,
+    /// The session has ended, and its remaining packets are [skimmed](Shard::skim).
+    Skimming,
 }
 
 /// Messages that a connection handles in one step.
@@ -69,6 +80,7 @@ impl Input {
     pub(super) fn new(packet_bytes_max: u32) -> Self {
         Self {
             decoder: Decoder::new(Role::Server, packet_bytes_max),
+            stage: Stage::Idle,
             bytes: BytesMut::new(),
             packet_due: None,
             packet_timer: None,
@@ -131,7 +143,7 @@ impl Conn {
     /// if earlier messages of the same read are not routed yet.
     fn must_wait(&self, first: Option<&u8>, published: bool) -> bool {
         const RETAIN: u8 = 1;
-        if self.is_asking() {
+        if self.is_paused_by_service() {
             return true;
         }
         match first {
@@ -161,27 +173,6 @@ impl Conn {
         self.session.inbound_paused() || self.must_wait(self.input.bytes.first(), false)
     }
 
-    /// Drops the bytes that have arrived after the node ended the connection. Only a DISCONNECT still has an effect: it
-    /// discards a deferred will [MQTT-3.14.4-3].
-    pub(super) fn skim_input(&mut self) {
-        let Input { decoder, bytes, .. } = &mut self.input;
-        while let Some(rare) = &mut self.rare
-            && let Some(discard_will) = rare.discard_will.take()
-        {
-            match decoder.decode(bytes) {
-                Ok(Some(Packet::Disconnect(it))) if it.reason_code == ReasonCode::Success => _ = discard_will.send(()),
-                Ok(Some(Packet::Disconnect(_))) | Err(_) => {}
-                Ok(packet) => {
-                    rare.discard_will = Some(discard_will);
-                    if packet.is_none() {
-                        return;
-                    }
-                }
-            }
-        }
-        bytes.clear();
-    }
-
     pub(super) fn is_packet_late(&self, now: Instant) -> bool {
         self.is_open() && self.input.packet_due.is_some_and(|due| due <= now)
     }
@@ -206,7 +197,7 @@ impl Shard {
 
     /// Decodes bytes of earlier reads. Returns whether they contained a complete packet that need not wait any more,
     /// or one that pauses reading.
-    fn decode_waiting(self: &Rc<Self>, conn: &mut Conn, step: &mut Step) -> bool {
+    pub(super) fn decode_waiting(self: &Rc<Self>, conn: &mut Conn, step: &mut Step) -> bool {
         let mut bytes = std::mem::take(&mut conn.input.bytes);
         let before = bytes.len();
         self.decode(conn, &mut bytes, step);
@@ -312,7 +303,7 @@ impl Shard {
     fn decode(self: &Rc<Self>, conn: &mut Conn, bytes: &mut BytesMut, step: &mut Step) -> bool {
         let Step { at, size, ref mut published } = *step;
         let (mut packets, mut has_metered, over_quota_until) = (false, false, conn.over_quota_until(at.now));
-        conn.input.has_more = false;
+        (conn.input.has_more, conn.input.stage) = (false, Stage::Decoding);
         if is_publish(bytes.first()) {
             published.reserve(size.min(bytes.len() / USUAL_PUBLISH_BYTES));
         }
@@ -347,10 +338,12 @@ impl Shard {
                     }
                     let event = Event::Malformed { reason: error.reason_code(), detail: error.to_string() };
                     self.handle(conn, at, event, published);
+                    conn.input.stage = Stage::Idle;
                     return has_metered;
                 }
             }
         }
+        conn.input.stage = Stage::Idle;
         if !conn.is_open() {
             bytes.clear();
         }

@@ -143,7 +143,7 @@ impl Shard {
                 self.schedule(conn, now);
             }
             Phase::Lingering(_) => {
-                conn.skim_input();
+                self.skim_while_lingering(conn);
                 conn.input.bytes.reserve(1024);
                 let read = ready!(poll_read_buf(Pin::new(&mut conn.transport), cx, &mut conn.input.bytes));
                 if !read.is_ok_and(|count| count > 0) {

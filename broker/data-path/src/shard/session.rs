@@ -8,6 +8,7 @@ use super::write::OUTBOX_HIGH;
 use super::{Moment, Shard};
 use crate::records::counters;
 use crate::records::refusals::Reason;
+use inbox_api::WillFate;
 use mqtt_auth::Ruling;
 use mqtt_codec::Packet;
 use mqtt_session::{Action, CloseReason, Delivery, Event};
@@ -108,7 +109,10 @@ impl Shard {
                     Action::Attach(request) => events.extend(self.attach(conn, *request)),
                     Action::Subscribe { op, entries } => self.subscribe(conn, op, entries),
                     Action::Unsubscribe { op, filters } => self.unsubscribe(conn, op, filters),
-                    Action::Detach { expiry_secs, will } => self.detach(conn, expiry_secs, will),
+                    Action::Detach { expiry_secs, will } => {
+                        let has_disconnected = self.skim_last_packets(conn, at.now);
+                        self.detach(conn, expiry_secs, if has_disconnected { WillFate::Discard } else { will });
+                    }
                     Action::Leave(unfinished) => conn.rare().unfinished = Some(unfinished),
                     Action::Acknowledged(ticket) => conn.rare().streams.acknowledge(ticket, at.now),
                     Action::Rejected(ticket) => {

@@ -12,7 +12,6 @@ use mqtt_codec::ReasonCode;
 use mqtt_session::Event;
 use std::cell::RefCell;
 use std::rc::Rc;
-use std::task::Context;
 use std::time::Duration;
 use tokio::sync::oneshot;
 use tracing::warn;
@@ -21,7 +20,7 @@ use tracing::warn;
 /// time again until the wills of the client are published.
 pub(super) const TAKEOVER_WAIT: Duration = Duration::from_secs(2);
 /// Maximum number of unread messages that are still accepted from the older connection.
-const LAST_MESSAGES: usize = 16;
+pub(super) const LAST_MESSAGES: usize = 16;
 
 impl Shard {
     /// Ends an older connection of a client, and waits until it has released the session. The wait can be short,
@@ -53,19 +52,24 @@ impl Shard {
         will.is_some_and(is_settled) || releasing.get(&conn.me).into_iter().flatten().any(oneshot::Sender::is_closed)
     }
 
-    /// Handles the packets that have arrived from a connection that is being taken over. The client may have sent a
-    /// message and DISCONNECT just before it connected again, and its will must not be published then.
+    /// Handles the packets that have arrived from a connection that is being taken over. The client may have sent
+    /// messages just before it connected again. Packets that must still wait are [skimmed](Self::skim_last_packets).
     pub(super) fn read_last_packets(self: &Rc<Self>, conn: &Rc<RefCell<Conn>>) {
         // The first step routes the messages for which the DISCONNECT waits.
         for size in [LAST_MESSAGES, 0] {
             isolate(conn, || {
-                let mut conn_ref = conn.borrow_mut();
+                let (at, mut conn_ref) = (self.moment(), conn.borrow_mut());
                 conn_ref.allow_disconnect();
-                let may_read = conn_ref.is_open() && conn_ref.session.is_connected() && !conn_ref.is_paused();
-                let Some(waker) = conn_ref.waker.clone().filter(|_| may_read) else { return };
+                if !conn_ref.is_open() || !conn_ref.session.is_connected() {
+                    return;
+                }
+                if size > 0 {
+                    self.read_arrived(&mut conn_ref, at.now);
+                    conn_ref.rare().asking.room = size;
+                }
                 let size = if self.node.is_congested() { 0 } else { size };
-                let mut step = Step { at: self.moment(), size, published: Vec::new() };
-                let _ = self.poll_packets(&mut conn_ref, &mut Context::from_waker(&waker), &mut step);
+                let mut step = Step { at, size, published: Vec::new() };
+                self.decode_waiting(&mut conn_ref, &mut step);
                 drop(conn_ref);
                 if !step.published.is_empty() {
                     self.route(conn, step.at, step.published);
