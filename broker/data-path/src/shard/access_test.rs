@@ -1027,7 +1027,7 @@ async fn a_node_that_is_catching_up_retains_no_qos_0_message_of_a_revoked_client
         until("the message waits", || node.unrouted.count() == 1).await;
         if leaves {
             drop(device);
-            until("the client has left", || node.registry.find(&id).is_none()).await;
+            until("the client has left", || !node.registry.is_open(&id)).await;
         }
         revoke(&cluster);
         to_inboxes.is_electing.store(false, Ordering::Relaxed);

@@ -91,7 +91,9 @@ async fn a_waiting_message_does_not_arrive_after_the_connack_of_the_next_connect
         let mut paused = Paused::after(connect.clone(), [message("old")]).await;
         let mut newer = paused.cluster.connect(0, connect).await;
         paused.permits.add_permits(1);
-        until("the message is dropped", || dropped(&paused.cluster) == 1).await;
+        // On a busy machine, the request to the service may time out first.
+        let denied = || paused.cluster.members[0].node.metrics.node().denied.get(counters::denied_publish(false));
+        until("the message is dropped", || dropped(&paused.cluster) + denied() == 1).await;
         newer.publish(publish("state", "new", QoS::AtLeastOnce, 1)).await;
         assert_eq!(paused.watcher.payload().await, "new");
     };
