@@ -105,6 +105,7 @@ use base_task::{Task, critical};
 use base_types::WallMs;
 use bytes::BytesMut;
 use connection::Conn;
+use detach::Waiter;
 use isolation::isolate;
 use mqtt_session::{Action, Event};
 use node_batches::Outgoing;
@@ -118,7 +119,6 @@ use std::task::Waker;
 use std::time::Instant;
 use telemetry::ShardMetrics;
 use timers::Timers;
-use tokio::sync::oneshot;
 use tokio::task::LocalSet;
 use tokio_util::task::TaskTracker;
 use turns::Shares;
@@ -177,7 +177,7 @@ pub(crate) struct Shard {
     /// Tasks that release the sessions of ended connections.
     detaching: TaskTracker,
     /// Connections that are releasing their sessions, each with the callers who wait for that.
-    releasing: RefCell<BTreeMap<SessionRef, Vec<oneshot::Sender<()>>>>,
+    releasing: RefCell<BTreeMap<SessionRef, Vec<Waiter>>>,
 }
 
 impl Shard {

@@ -1,6 +1,7 @@
 //! Executes the commands that a shard receives from other threads.
 
 use super::deliver::Frames;
+use super::detach::Waiter;
 use super::quotas::UpdatedSettings;
 use super::{Conn, Shard};
 use crate::delivery::live::SessionRef;
@@ -98,7 +99,7 @@ impl Shard {
         done: Option<oneshot::Sender<()>>,
     ) {
         if let Some(done) = done {
-            self.when_released(session, done);
+            self.when_released(session, Waiter { done, is_takeover: reason == ReasonCode::SessionTakenOver });
         }
         let Some(conn) = self.find(session) else { return };
         if reason == ReasonCode::SessionTakenOver {

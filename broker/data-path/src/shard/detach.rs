@@ -19,6 +19,14 @@ use tracing::info;
 /// Maximum time for which a client that has to leave, or a node that stops, waits until sessions are released.
 const HOLD_MAX: Duration = Duration::from_secs(2);
 
+/// Caller that waits until a connection has released its session.
+pub(super) struct Waiter {
+    /// Dropped at the release. It is closed if the caller has stopped waiting.
+    pub(super) done: oneshot::Sender<()>,
+    /// Whether the caller is a newer connection of the client.
+    pub(super) is_takeover: bool,
+}
+
 /// The parts of a will that its authorization depends on.
 pub(super) struct WillTarget {
     topic: TopicName,
@@ -156,7 +164,7 @@ impl Shard {
     /// first, count as a takeover, and publish the will.
     fn hold_until_detached(self: &Rc<Self>, conn: &mut Conn) {
         let (me, shard, (done, detached)) = (conn.me, Rc::clone(self), oneshot::channel());
-        self.releasing.borrow_mut().entry(me).or_default().push(done);
+        self.releasing.borrow_mut().entry(me).or_default().push(Waiter { done, is_takeover: false });
         conn.output.is_held = true;
         self.spawn_for(me, async move {
             drop(tokio::time::timeout(HOLD_MAX, detached).await);
@@ -186,12 +194,12 @@ impl Shard {
         }
     }
 
-    /// Drops `done` as soon as a connection holds no session, which may be after the connection is gone.
-    pub(super) fn when_released(&self, session: SessionRef, done: oneshot::Sender<()>) {
+    /// Drops `waiter` as soon as a connection holds no session, which may be after the connection is gone.
+    pub(super) fn when_released(&self, session: SessionRef, waiter: Waiter) {
         let mut releasing = self.releasing.borrow_mut();
         if releasing.contains_key(&session) || self.find(session).is_some_and(|conn| conn.borrow().identity.is_claimed)
         {
-            releasing.entry(session).or_default().push(done);
+            releasing.entry(session).or_default().push(waiter);
         }
     }
 

@@ -2,6 +2,7 @@
 
 use super::Shard;
 use super::connection::Conn;
+use super::detach::Waiter;
 use super::isolation::isolate;
 use super::read::Step;
 use crate::delivery::live::SessionRef;
@@ -40,16 +41,17 @@ impl Shard {
 
     /// Records that a newer connection of the client has its session already, and so does not wait for this one.
     pub(super) fn mark_overtaken(&self, session: SessionRef) {
-        self.when_released(session, oneshot::channel().0);
+        self.when_released(session, Waiter { done: oneshot::channel().0, is_takeover: true });
     }
 
     /// Returns whether the waiting messages of an ended connection could arrive after its will, or after messages of a
-    /// newer connection. This is so once somebody has stopped waiting for the release of its session.
+    /// newer connection. This is so once a takeover has stopped waiting for the release of its session.
     pub(super) fn is_overtaken(&self, conn: &Conn) -> bool {
         let Some((will, _)) = conn.publishing().and_then(|publishing| publishing.routed.as_ref()) else { return false };
         let is_settled = |version| conn.identity.key().is_some_and(|id| !self.node.inbox.owns(&id, version));
+        let has_gone_ahead = |waiter: &Waiter| waiter.is_takeover && waiter.done.is_closed();
         let releasing = self.releasing.borrow();
-        will.is_some_and(is_settled) || releasing.get(&conn.me).into_iter().flatten().any(oneshot::Sender::is_closed)
+        will.is_some_and(is_settled) || releasing.get(&conn.me).into_iter().flatten().any(has_gone_ahead)
     }
 
     /// Handles the packets that have arrived from a connection that is being taken over. The client may have sent

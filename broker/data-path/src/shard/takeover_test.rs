@@ -101,6 +101,18 @@ async fn a_waiting_message_does_not_arrive_after_the_connack_of_the_next_connect
 }
 
 #[tokio::test]
+async fn a_waiting_message_is_kept_if_only_an_operator_stops_waiting_for_it() {
+    let paused = Paused::after(clean(Version::V5, "device"), [message("a")]).await;
+    let node = &paused.cluster.members[0].node;
+    let session = node.registry.find(&device_id()).unwrap();
+    drop(node.disconnect_and_notify(session, ReasonCode::AdministrativeAction, WillFate::Publish));
+    node.shards_have_delivered().await;
+    paused.permits.add_permits(1);
+    until("the session is released", || node.registry.find(&device_id()).is_none()).await;
+    assert_eq!(dropped(&paused.cluster), 0);
+}
+
+#[tokio::test]
 async fn a_takeover_delivers_the_messages_behind_a_check_and_obeys_their_disconnect() {
     let packets = [message("a"), message("b"), message("c"), disconnect(ReasonCode::Success)];
     let mut paused = Paused::after(with_will(clean(Version::V5, "device")), packets).await;
