@@ -7,7 +7,7 @@ use super::connection::Conn;
 use super::read::Stage;
 use crate::records::counters;
 use base_types::QoS;
-use bytes::BufMut;
+use bytes::{BufMut, BytesMut};
 use futures_util::FutureExt;
 use mqtt_codec::{Packet, ReasonCode};
 use mqtt_transport::Transport;
@@ -54,7 +54,10 @@ impl Shard {
         }
         conn.input.stage = Stage::Skimming;
         self.read_arrived(conn, now);
-        self.skim(conn)
+        let discards_will = self.skim(conn);
+        // Many connections may end at once, and closing takes seconds. Each keeps only its incomplete packet meanwhile.
+        conn.input.bytes = BytesMut::from(&conn.input.bytes[..]);
+        discards_will
     }
 
     /// Skims the packets that have crossed the end of a connection. Only a deferred will can still be discarded.
