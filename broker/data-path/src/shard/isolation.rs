@@ -5,6 +5,7 @@
 
 use super::Shard;
 use super::connection::Conn;
+use super::read::Stage;
 use crate::delivery::live::SessionRef;
 use crate::records::counters;
 use base_task::Task;
@@ -46,6 +47,8 @@ impl Conn {
              again"
         );
         self.report.end_cause = Some(counters::INTERNAL_ERROR);
+        // Reading could panic again.
+        self.input.stage = Stage::Ended;
         self.abort();
     }
 }

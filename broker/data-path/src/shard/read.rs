@@ -56,6 +56,8 @@ pub(super) enum Stage {
     Decoding,
     /// The session has ended, and its remaining packets are [skimmed](Shard::skim).
     Skimming,
+    /// Further bytes have no effect, because the packets have ended or their boundaries are unknown.
+    Ended,
 }
 
 /// Messages that a connection handles in one step.
@@ -255,6 +257,7 @@ impl Shard {
                 }
                 // The client may have closed only its own direction, and wait for the answers to its packets.
                 self.write(conn, at.now);
+                conn.input.stage = Stage::Ended;
                 self.handle(conn, at, Event::TransportClosed, &mut step.published);
                 conn.phase = Phase::Gone;
             }

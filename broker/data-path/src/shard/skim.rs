@@ -78,7 +78,7 @@ impl Shard {
                 Ok(Some(packet)) => packet,
                 Ok(None) => break,
                 Err(_) => {
-                    conn.input.stage = Stage::Idle;
+                    conn.input.stage = Stage::Ended;
                     break;
                 }
             };
@@ -87,7 +87,7 @@ impl Shard {
                 Packet::Publish(publish) if publish.qos == QoS::AtMostOnce => lost += 1,
                 Packet::Disconnect(disconnect) => {
                     discards_will = disconnect.reason_code == ReasonCode::Success;
-                    conn.input.stage = Stage::Idle;
+                    conn.input.stage = Stage::Ended;
                 }
                 _ => {}
             }
