@@ -432,19 +432,23 @@ impl Session {
 
     /// Handles a DISCONNECT from the client (5.0 §3.14).
     fn disconnect(&mut self, disconnect: &Disconnect, out: &mut Vec<Action>) -> Result<(), Fault> {
-        let expiry = match disconnect.session_expiry_interval {
-            Some(asked) if asked != 0 && self.expiry.asked == 0 => {
-                return Err(Fault::protocol("DISCONNECT sets a Session Expiry Interval, but it was 0 in CONNECT"));
-            }
-            Some(asked) => Some(self.settings.session_expiry(asked)),
-            None => None,
-        };
-        let will = match disconnect.reason_code {
-            ReasonCode::Success => WillFate::Discard,
-            _ => WillFate::Publish,
-        };
+        if self.has_forbidden_expiry(disconnect) {
+            return Err(Fault::protocol("DISCONNECT sets a Session Expiry Interval, but it was 0 in CONNECT"));
+        }
+        let expiry = disconnect.session_expiry_interval.map(|asked| self.settings.session_expiry(asked));
+        let will = if self.discards_will(disconnect) { WillFate::Discard } else { WillFate::Publish };
         self.end(CloseReason::ByClient(disconnect.reason_code), will, expiry, out);
         Ok(())
+    }
+
+    fn has_forbidden_expiry(&self, disconnect: &Disconnect) -> bool {
+        self.expiry.asked == 0 && disconnect.session_expiry_interval.is_some_and(|asked| asked != 0)
+    }
+
+    /// Returns whether a DISCONNECT from the client discards its will [MQTT-3.14.4-3].
+    #[must_use]
+    pub fn discards_will(&self, disconnect: &Disconnect) -> bool {
+        disconnect.reason_code == ReasonCode::Success && !self.has_forbidden_expiry(disconnect)
     }
 
     fn timeout(&mut self, now: Instant, out: &mut Vec<Action>) -> Result<(), Fault> {

@@ -9,7 +9,7 @@ use crate::records::counters;
 use base_types::QoS;
 use bytes::{BufMut, BytesMut};
 use futures_util::FutureExt;
-use mqtt_codec::{Packet, ReasonCode};
+use mqtt_codec::Packet;
 use mqtt_transport::Transport;
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -86,7 +86,7 @@ impl Shard {
             match packet {
                 Packet::Publish(publish) if publish.qos == QoS::AtMostOnce => lost += 1,
                 Packet::Disconnect(disconnect) => {
-                    discards_will = disconnect.reason_code == ReasonCode::Success;
+                    discards_will = conn.session.discards_will(&disconnect);
                     conn.input.stage = Stage::Ended;
                 }
                 _ => {}

@@ -139,9 +139,13 @@ async fn a_takeover_counts_the_messages_that_it_does_not_accept() {
 
 #[tokio::test]
 async fn a_disconnect_behind_a_check_decides_the_will_of_a_client_that_an_operator_disconnects() {
-    for (reason, expected) in [(ReasonCode::Success, &["a"][..]), (ReasonCode::DisconnectWithWill, &["a", "will"][..])]
-    {
-        let packets = [message("a"), message("b"), disconnect(reason)];
+    let invalid = Packet::Disconnect(Disconnect { session_expiry_interval: Some(1), ..Disconnect::default() });
+    for (last, expected) in [
+        (disconnect(ReasonCode::Success), &["a"][..]),
+        (disconnect(ReasonCode::DisconnectWithWill), &["a", "will"][..]),
+        (invalid, &["a", "will"][..]),
+    ] {
+        let packets = [message("a"), message("b"), last];
         let mut paused = Paused::after(with_will(clean(Version::V5, "device")), packets).await;
         let node = &paused.cluster.members[0].node;
         node.disconnect(node.registry.find(&device_id()).unwrap(), ReasonCode::AdministrativeAction, WillFate::Publish);
