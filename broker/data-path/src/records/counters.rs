@@ -20,8 +20,8 @@ pub const WILL_OUTDATED: &str = "will_outdated";
 pub(crate) const SLOW_RECEIVER: &str = "slow_receiver";
 /// Dropped message: it has QoS 0, and matched a persistent session that is not connected.
 pub(crate) const OFFLINE: &str = "offline_qos0";
-/// Dropped message: a store was unavailable, and the publisher does not learn of the loss, for example because the
-/// message has QoS 0.
+/// Dropped message: a store was unavailable, or the publisher's connection ended before the message was routed. The
+/// publisher does not learn of the loss, for example because the message has QoS 0.
 pub const UNAVAILABLE: &str = "unavailable";
 /// Dropped message: it did not reach the node with the receiving clients in time.
 pub(crate) const NODE_AWAY: &str = "node_away";

@@ -107,7 +107,7 @@ fn in_words(cause: &str) -> &'static str {
         "topic_invalid" => "The topic contains a control character",
         "node_away" => "Another node did not accept the message in time",
         "route_lost" => "A recovery had lost the route to the session",
-        "unavailable" => "A store could not save the message",
+        "unavailable" => "A store could not save the message, or its publisher was disconnected first",
         "persistent_fanout" | "group_fanout" => "The message had too many receivers",
         "tenant_quota" => "The tenant was out of space: delivered, but not stored",
         "stream_retention" => "A stream removed the message before a consumer group read it",
