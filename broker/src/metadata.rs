@@ -78,6 +78,8 @@ impl Metadata {
         users::serve(users, store.view(), node, stop);
         let view = Arc::downgrade(store.view());
         node.refresh_access_with(move || view.upgrade().is_some_and(|view| view.refresh().is_ok()));
+        let informed = Arc::clone(node);
+        store.view().watch_head(move |changes| informed.set_access_changes(changes));
         let metadata = Arc::new(Self {
             store,
             node: Arc::clone(node),

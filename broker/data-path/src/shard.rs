@@ -9,7 +9,7 @@
 //! 4. `publish` chooses the path of the message, which `topic_order` keeps behind earlier messages to its topic. Then
 //!    it calls [`Node::publish`], which finds the receivers.
 //! 5. `deliver` passes the message to connected clients of this node, and `node_batches` to other nodes. `deferred`
-//!    delays the delivery of a message that may be a repetition.
+//!    delays the delivery of a message that may be a repetition, and `withheld` while the receiver's access is stale.
 //! 6. `acknowledge` answers the publisher with PUBACK or PUBREC once the stores have committed the message. `outcome`
 //!    combines the commits. `unanswered` keeps the order if the disk was full.
 //! 7. `inbox` reads the message from the stored queue of a persistent session. If the client may not receive it,
@@ -94,6 +94,9 @@ mod turns;
 mod unanswered;
 mod unrouted;
 mod unsubscribe;
+mod withheld;
+#[cfg(test)]
+mod withheld_test;
 mod write;
 
 use crate::delivery::live::SessionRef;
@@ -122,6 +125,7 @@ use timers::Timers;
 use tokio::task::LocalSet;
 use tokio_util::task::TaskTracker;
 use turns::Shares;
+use withheld::Withheld;
 
 /// Work that all connections of a shard depend on.
 const SHARD: Task = critical("shard");
@@ -162,6 +166,7 @@ pub(crate) struct Shard {
     flusher: RefCell<Option<Waker>>,
     outgoing: Outgoing,
     timers: Timers,
+    withheld: Withheld,
     /// Buffer for the next read of any connection.
     read_buffer: RefCell<BytesMut>,
     /// Empty buffers for the output of connections.
@@ -192,6 +197,7 @@ impl Shard {
             flusher: RefCell::default(),
             outgoing: Outgoing::new(node.shards.len()),
             timers: Timers::default(),
+            withheld: Withheld::default(),
             read_buffer: RefCell::new(BytesMut::new()),
             spare_buffers: RefCell::default(),
             receivers: RefCell::default(),

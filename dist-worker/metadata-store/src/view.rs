@@ -38,6 +38,7 @@ pub struct Change {
 }
 
 type Watcher = Box<dyn Fn(&[Change]) + Send>;
+type HeadWatcher = Box<dyn Fn(u64) + Send>;
 type UserWatcher = Box<dyn Fn(&Touched) + Send>;
 
 /// The rows that are in force on this node.
@@ -69,6 +70,7 @@ struct Position {
 struct Followers {
     watchers: Vec<(Table, Watcher)>,
     user_watchers: Vec<UserWatcher>,
+    head_watchers: Vec<HeadWatcher>,
     /// Pending transactions that this node honors, in order.
     pending: Vec<Txn>,
     /// Whether a refresh has succeeded, so that the watchers know the rows.
@@ -140,6 +142,12 @@ impl View {
         self.followers.lock().user_watchers.push(Box::new(watcher));
     }
 
+    /// Calls `watcher` with [`Head::changes`], or 0 before the import, after the other watchers have got these changes.
+    /// It must not block, and must be added before the first refresh.
+    pub fn watch_head(&self, watcher: impl Fn(u64) + Send + 'static) {
+        self.followers.lock().head_watchers.push(Box::new(watcher));
+    }
+
     /// Waits until there may be something to [refresh](Self::refresh). Only one task may wait.
     pub async fn changed(&self) {
         self.feed.sent().await;
@@ -153,6 +161,7 @@ impl View {
         let mut followers = self.followers.lock();
         let touched = self.feed.take();
         let Some(mut touched) = (if followers.is_loaded { touched } else { Some(Touched::All) }) else { return Ok(()) };
+        let head = self.head().map_or(0, |head| head.changes);
         // Whether a pending transaction takes effect can change with any row.
         followers.pending.iter().for_each(|txn| touched.add_writes(txn));
         let changes = self.reload(&followers.pending, &touched);
@@ -161,6 +170,7 @@ impl View {
             Ok(changes) => {
                 self.announce(&followers, changes, !was_loaded);
                 followers.announce_users(touched);
+                followers.head_watchers.iter().for_each(|watcher| watcher(head));
                 Ok(())
             }
             Err(error) => {

@@ -14,15 +14,19 @@
 //! - the tenant
 //! - the receivers: a shared subscription, or a client; nothing for [`BatchTarget::Subscribers`]
 //! - the length of the message in four bytes, and the message itself
+//!
+//! Format 3 ends with eight bytes: the number of access changes that the sending node knows. Release 0.3.0 reads only
+//! format 2, and the number is 0 until all nodes are upgraded.
 
 use super::latest_connections::PublisherConnection;
 use super::ordered::OrderKey;
 use base_types::wire::{Reader, WireError, put_prefixed, put_varint};
 use base_types::{ClientId, ConnectionOrder, Message, SharedFilter, SubscriptionFilter, TenantId};
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{Buf, BufMut, Bytes, BytesMut};
 use smallvec::SmallVec;
 
 const FORMAT: u8 = 2;
+const FORMAT_WITH_ACCESS: u8 = 3;
 const SUBSCRIBERS: u8 = 1;
 const GROUP: u8 = 2;
 const CLIENT: u8 = 3;
@@ -135,8 +139,13 @@ impl NodeBatch {
         self.count - 1
     }
 
-    /// Returns the encoded batch and its number of messages, and empties the batch.
-    pub(crate) fn take(&mut self) -> (Bytes, u32) {
+    /// Returns the encoded batch and its number of messages, and empties the batch. `access_changes` is the number of
+    /// access changes that this node knows.
+    pub(crate) fn take(&mut self, access_changes: u64) -> (Bytes, u32) {
+        if access_changes > 0 && !self.is_empty() {
+            self.body[0] = FORMAT_WITH_ACCESS;
+            self.body.put_u64(access_changes);
+        }
         self.has_group = false;
         self.topics.clear();
         let body = self.body.split().freeze();
@@ -148,14 +157,22 @@ impl NodeBatch {
 pub(crate) struct BatchReader {
     /// Whether one of the publishers connected less than 20 s ago.
     pub(crate) has_recent: bool,
+    /// Number of access changes that the sending node knew.
+    pub(crate) access_changes: u64,
     rest: Option<Reader>,
 }
 
 impl BatchReader {
-    pub(crate) fn new(body: Bytes) -> Result<Self, WireError> {
+    pub(crate) fn new(mut body: Bytes) -> Result<Self, WireError> {
+        let access_changes = if body.first() == Some(&FORMAT_WITH_ACCESS) {
+            let end = body.len().checked_sub(size_of::<u64>()).ok_or(WireError::Truncated)?;
+            body.split_off(end).get_u64()
+        } else {
+            0
+        };
         let mut r = Reader::new(body);
         match r.u8()? {
-            FORMAT => Ok(Self { has_recent: r.u8()? != 0, rest: Some(r) }),
+            FORMAT | FORMAT_WITH_ACCESS => Ok(Self { has_recent: r.u8()? != 0, access_changes, rest: Some(r) }),
             other => Err(WireError::UnknownFormat(other)),
         }
     }
@@ -241,7 +258,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn messages_survive_the_wire(payloads in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..400), 0..20)) {
+        fn messages_survive_the_wire(payloads in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..400), 0..20), changes in 0_u64..3) {
             let (mut batch, tenant) = (NodeBatch::default(), TenantId::default());
             let mut sent = Vec::new();
             for (at, payload) in payloads.into_iter().enumerate() {
@@ -251,11 +268,13 @@ mod tests {
                 prop_assert_eq!(batch.push(&tenant, &target, &message, source) as usize, at);
                 sent.push(BatchMessage { tenant: tenant.clone(), target, message, source });
             }
-            let (body, count) = batch.take();
+            let (body, count) = batch.take(changes);
             prop_assert_eq!(count as usize, sent.len());
             prop_assert!(batch.is_empty());
             if !sent.is_empty() {
+                prop_assert_eq!(body[0] == FORMAT, changes == 0, "release 0.3.0 reads only this format");
                 let reader = BatchReader::new(body).unwrap();
+                prop_assert_eq!(reader.access_changes, changes);
                 prop_assert_eq!(reader.has_recent, sent.len() > 3);
                 let received: Result<Vec<_>, _> = reader.collect();
                 prop_assert_eq!(received.unwrap(), sent);

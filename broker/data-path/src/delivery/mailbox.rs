@@ -29,6 +29,15 @@ const BYTES_HIGH: usize = 32 << 20;
 /// 10 ms of work, because logins wait behind them.
 const DELIVERY_BYTES: usize = 1024;
 
+/// Time at which a shard may decide whether a client gets a message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Authorize {
+    /// At once, by the access changes that this node knows.
+    AtOnce,
+    /// Only with a recent confirmation, because the message may be newer than a revocation that this node lacks.
+    AfterCatchUp,
+}
+
 /// Request to a shard, the thread that serves a part of the client connections.
 #[derive(Debug)]
 pub enum ShardCommand {
@@ -37,7 +46,7 @@ pub enum ShardCommand {
     /// A bridge that runs in this node has connected.
     BridgeArrival(BridgeArrival),
     /// Deliver a message to sessions of this shard.
-    Deliver { message: Arc<Message>, targets: SmallVec<[Target; 1]> },
+    Deliver { message: Arc<Message>, targets: SmallVec<[Target; 1]>, authorize: Authorize },
     /// Notify a persistent session that its stored queue has new messages.
     Queued(SessionRef),
     /// End a connection that no longer owns its persistent session, usually because the client has connected again.
@@ -79,7 +88,11 @@ pub enum ShardCommand {
 impl ShardCommand {
     /// Returns the size of the message in this command and of its deliveries, in bytes; 0 if it has none.
     fn bytes(&self) -> usize {
-        if let Self::Deliver { message, targets } = self { message.cost() + targets.len() * DELIVERY_BYTES } else { 0 }
+        if let Self::Deliver { message, targets, .. } = self {
+            message.cost() + targets.len() * DELIVERY_BYTES
+        } else {
+            0
+        }
     }
 }
 
@@ -187,7 +200,8 @@ mod tests {
         for (receivers, is_congested) in [(1, false), (1000, true)] {
             let (mailbox, targets) = (Mailbox::default(), SmallVec::from_elem(target.clone(), receivers));
             for _ in 0..100 {
-                mailbox.push(ShardCommand::Deliver { message: Arc::new(message.clone()), targets: targets.clone() });
+                let (message, targets) = (Arc::new(message.clone()), targets.clone());
+                mailbox.push(ShardCommand::Deliver { message, targets, authorize: Authorize::AtOnce });
             }
             assert_eq!(mailbox.is_congested(), is_congested);
         }

@@ -29,7 +29,7 @@ use mqtt_session::Settings;
 use mqtt_transport::Tls;
 use retain_store::RetainStore;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 use telemetry::Metrics;
 use tokio::sync::oneshot;
@@ -88,6 +88,8 @@ pub struct Node {
     pub(crate) unchecked: Unchecked,
     pub(crate) rights: StoredRights,
     pub(crate) access_refresh: AccessRefresh,
+    /// See [`Self::set_access_changes`].
+    pub(crate) access_changes: AtomicU64,
     pub(crate) open: OpenPublishes,
     /// Messages that wait until this node has confirmed its routes. Above the limit, it stops reading from their
     /// clients.
@@ -168,6 +170,7 @@ impl Node {
             unchecked: Unchecked::default(),
             rights: StoredRights::default(),
             access_refresh: AccessRefresh::new(),
+            access_changes: AtomicU64::new(0),
             streams: KnownStreams::default(),
             queues: Queues::default(),
             open: OpenPublishes::default(),

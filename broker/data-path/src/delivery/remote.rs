@@ -164,7 +164,7 @@ impl OtherNodes {
     /// Sends a batch to another node, and empties the batch. Needs a tokio runtime in the thread of the caller.
     pub(crate) fn send(&self, node: &Arc<Node>, to: NodeId, batch: &mut NodeBatch) {
         let (needs_answer, topics) = (batch.needs_answer(), batch.take_topics());
-        let (body, count) = batch.take();
+        let (body, count) = batch.take(node.access_changes());
         let (bytes, peer) = (body.len(), self.alive.load().get(&to).cloned());
         let (bytes, count) = if needs_answer {
             // The answer confirms these bytes and messages.
@@ -264,7 +264,7 @@ impl Node {
         if tried.is_empty() {
             return self.other_nodes.send(self, to, &mut batch);
         }
-        let (body, count) = batch.take();
+        let (body, count) = batch.take(self.access_changes());
         self.other_nodes.call(self, to, body, count, SmallVec::from_slice(tried));
     }
 }

@@ -9,6 +9,7 @@ use mqtt_auth::{Permissions, Principal, UserName, WillRules};
 use mqtt_transport::{Peer, is_chain_revoked};
 use parking_lot::RwLock;
 use std::collections::HashMap;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 
 /// Maximum number of clients in [`StoredRights`]. If there are more, the permissions of all are forgotten.
@@ -82,6 +83,16 @@ impl Node {
     /// Puts all access changes into force that this node's replica has applied. Returns false if they can't be read.
     pub fn refresh_access(&self) -> bool {
         self.access_refresh.get().is_none_or(|refresh| refresh())
+    }
+
+    /// Records how many committed changes of users, rules, bans and tenants are in force on this node. Batches carry
+    /// the number, so that their receiver notices if it is behind. It must be 0 while a node may run release 0.3.0.
+    pub fn set_access_changes(&self, changes: u64) {
+        self.access_changes.store(changes, Ordering::Release);
+    }
+
+    pub(crate) fn access_changes(&self) -> u64 {
+        self.access_changes.load(Ordering::Acquire)
     }
 
     /// Records in the will of a new connection what [`Self::may_publish_will`] needs to know about its client.

@@ -2,7 +2,7 @@
 //! and the retained messages, such as new messages and due wills.
 
 use crate::delivery::live::Matching;
-use crate::delivery::mailbox::ShardCommand;
+use crate::delivery::mailbox::{Authorize, ShardCommand};
 use crate::delivery::node::Node;
 use crate::delivery::routes::Ended;
 use base_types::{ClientKey, Message, SubscriptionFilter, TenantId};
@@ -121,7 +121,7 @@ impl RetainListener for StoreEvents {
                 let publisher = message.publisher.clone().map(|client| ClientKey { tenant: tenant.clone(), client });
                 let from = publisher.and_then(|publisher| node.registry.find(&publisher));
                 live.matches(tenant, message, from, Matching::Ordered, &mut targets);
-                node.to_commands(message, &mut targets, &mut commands);
+                node.to_commands(message, &mut targets, Authorize::AfterCatchUp, &mut commands);
             }
         }
         for (shard, commands) in node.shards.iter().zip(&mut commands) {

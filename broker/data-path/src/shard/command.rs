@@ -5,7 +5,7 @@ use super::detach::Waiter;
 use super::quotas::UpdatedSettings;
 use super::{Conn, Shard};
 use crate::delivery::live::SessionRef;
-use crate::delivery::mailbox::ShardCommand;
+use crate::delivery::mailbox::{Authorize, ShardCommand};
 use crate::records::counters;
 use crate::records::refusals::Reason;
 use inbox_api::{DEFERRED_SECS, SessionVersion, WillFate};
@@ -20,11 +20,14 @@ impl Shard {
         match command {
             ShardCommand::Arrival(arrival) => self.accept(arrival),
             ShardCommand::BridgeArrival(arrival) => self.accept_bridge(arrival),
-            ShardCommand::Deliver { message, targets } => {
+            ShardCommand::Deliver { message, targets, authorize } => {
                 let at = self.moment();
                 let mut frames = Frames::new(targets.len());
                 for target in targets {
-                    self.deliver(at, &message, target, &mut frames);
+                    match authorize {
+                        Authorize::AtOnce => self.deliver(at, &message, target, &mut frames),
+                        Authorize::AfterCatchUp => self.deliver_after_catch_up(at, &message, target, &mut frames),
+                    }
                 }
             }
             ShardCommand::Queued(session) => self.dispatch(session, Event::Queued),

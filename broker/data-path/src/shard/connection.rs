@@ -69,6 +69,8 @@ pub(super) struct Rare {
     /// Value of [`Confirmation::resumed`](crate::delivery::confirmation::Confirmation::resumed) when the client was
     /// last authorized with confirmed users and rules.
     pub(super) access_confirmed: Option<u64>,
+    /// Whether a message was dropped because the access of the client could not be confirmed in time.
+    pub(super) has_missed: bool,
     pub(super) remembered: Remembered,
     pub(super) streams: Readings,
     /// Last message that the client got on each topic with recent messages. It is compared with the retained message of

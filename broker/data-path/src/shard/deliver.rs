@@ -5,7 +5,7 @@ use super::isolation::isolate;
 use super::outbox::SHARE_FROM;
 use super::{Moment, Shard};
 use crate::delivery::live::Target;
-use crate::delivery::mailbox::ShardCommand;
+use crate::delivery::mailbox::{Authorize, ShardCommand};
 use crate::records::counters;
 use base_types::{Message, PacketId, QoS, WallMs};
 use bytes::{Bytes, BytesMut};
@@ -103,6 +103,9 @@ impl Conn {
 impl Shard {
     /// Delivers a message to one client of this shard (thread).
     pub(super) fn deliver(self: &Rc<Self>, at: Moment, message: &Arc<Message>, target: Target, frames: &mut Frames) {
+        if self.withheld.has(target.session) {
+            return self.withhold(message, target, Authorize::AtOnce);
+        }
         let conn = self.find(target.session);
         if let Some((tenant, group)) = target.group.as_deref()
             && conn.as_ref().is_none_or(|conn| !conn.borrow().session.is_connected())
@@ -190,12 +193,13 @@ impl Shard {
             let mut outgoing = self.outgoing.commands.borrow_mut();
             let Some(commands) = outgoing.get_mut(usize::from(target.session.shard)) else { continue };
             match commands.last_mut() {
-                Some(ShardCommand::Deliver { message: last, targets }) if Arc::ptr_eq(last, message) => {
+                Some(ShardCommand::Deliver { message: last, targets, .. }) if Arc::ptr_eq(last, message) => {
                     targets.push(target)
                 }
                 _ => commands.push(ShardCommand::Deliver {
                     message: Arc::clone(message),
                     targets: std::iter::once(target).collect(),
+                    authorize: Authorize::AtOnce,
                 }),
             }
         }

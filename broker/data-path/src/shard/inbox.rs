@@ -20,7 +20,7 @@ use tracing::{debug, warn};
 /// Approximate maximum size of the messages in one read from a stored queue, in bytes.
 const FETCH_BYTES: usize = 256 * 1024;
 /// Pause after a failed attempt to confirm the users and rules.
-const CONFIRM_AGAIN: Duration = Duration::from_millis(100);
+pub(super) const CONFIRM_AGAIN: Duration = Duration::from_millis(100);
 
 impl Shard {
     /// Reads messages from the stored queue of a persistent session. Returns them as an event if they are in memory.
@@ -61,18 +61,24 @@ impl Shard {
         entries.iter().any(|entry| !permissions.may_receive(&entry.message.topic))
     }
 
+    /// Returns whether other nodes may know of a change that restricts a client. Anonymous clients without rules are
+    /// exempt, so that they never wait.
+    pub(super) fn has_revocable_access(&self, conn: &mut Conn) -> bool {
+        self.node.other_nodes.is_in_cluster()
+            && (!conn.identity.user.is_empty() || conn.identity.permissions(&self.node.access).has_rules())
+    }
+
     /// Returns whether a client must pass [`Self::confirm_access`] before it gets stored messages. After a partition, a
-    /// node's session store can catch up long before its route store does. Anonymous clients without rules never wait.
+    /// node's session store can catch up long before its route store does.
     pub(super) fn has_stale_access(&self, conn: &mut Conn) -> bool {
         let node = &self.node;
-        if !node.other_nodes.is_in_cluster()
-            || conn.identity.user.is_empty() && !conn.identity.permissions(&node.access).has_rules()
-        {
+        if !self.has_revocable_access(conn) {
             return false;
         }
         // The changes that arrive after a pause may not have reached this connection yet.
         !node.confirmation.covers_delivery(node.clock.now())
             || conn.rare().access_confirmed != Some(node.confirmation.resumed())
+            || self.withheld.has(conn.me)
     }
 
     /// Waits until this node has the current users, rules and bans, and applies them to a client. Returns whether the
@@ -88,7 +94,11 @@ impl Shard {
                 if let Some(rare) = &mut conn.borrow_mut().rare {
                     rare.access_confirmed = Some(resumed);
                 }
-                let Some(reason) = self.reason_to_leave(&mut conn.borrow_mut()) else { return true };
+                let Some(reason) = self.reason_to_leave(&mut conn.borrow_mut()) else {
+                    // Stored messages must not overtake these.
+                    self.deliver_withheld(me);
+                    return true;
+                };
                 self.dispatch_to(&conn, Event::Disconnect { reason, will: WillFate::Discard });
                 return false;
             }

@@ -127,7 +127,7 @@ impl Shard {
         let mut batches = self.outgoing.batches.borrow_mut();
         for (node, batch) in batches.iter_mut().filter(|(_, batch)| !batch.is_empty()) {
             if is_late {
-                self.count_dropped(counters::NODE_AWAY, batch.take().1.into());
+                self.count_dropped(counters::NODE_AWAY, batch.take(0).1.into());
             } else {
                 self.node.other_nodes.send(&self.node, *node, batch);
             }

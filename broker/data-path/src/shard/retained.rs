@@ -60,6 +60,8 @@ enum Stage {
     Reading,
     /// A page of retained messages is being stored in the queue of the persistent session.
     Queueing,
+    /// The node may lack a change that has revoked the client's access.
+    CatchingUp,
 }
 
 /// Progress of a new subscription in reading the retained messages that it gets.
@@ -310,6 +312,10 @@ impl Shard {
             if room == 0 || pages > PAGES_IN_A_ROW {
                 return;
             }
+            // A persistent session gets these messages from its queue, which has a check of its own.
+            if !conn.session.has_inbox() && self.must_catch_up(conn, at.now) {
+                return self.pause_until_caught_up(conn);
+            }
             let Some(permissions) = conn.identity.permissions_if_admitted(&self.node.access) else {
                 let event = conn.access_is_withdrawn();
                 return self.handle(conn, at, event, &mut Vec::new());
@@ -334,6 +340,19 @@ impl Shard {
                 return;
             }
         }
+    }
+
+    fn pause_until_caught_up(self: &Rc<Self>, conn: &mut Conn) {
+        let Some(cursor) = conn.retained.front_mut() else { return };
+        cursor.stage = Stage::CatchingUp;
+        let (me, shard) = (conn.me, Rc::clone(self));
+        self.spawn_for(me, async move {
+            let has_left = async { while shard.pause_for(me).await {} };
+            tokio::select! {
+                () = shard.catch_up() => shard.continue_reading(me),
+                () = has_left => {}
+            }
+        });
     }
 
     fn send_retained_message(
@@ -461,7 +480,7 @@ impl Shard {
                         None => return shard.queue_singly(me, inbox, progress, page),
                     };
                 }
-                shard.page_is_queued(me);
+                shard.continue_reading(me);
             });
         }
         self.queue_singly(me, inbox, progress, page);
@@ -499,7 +518,7 @@ impl Shard {
                     queued = shard.node.inbox.insert(insert.clone());
                 }
             }
-            shard.page_is_queued(me);
+            shard.continue_reading(me);
             if let Some((filter, upto)) = progress {
                 shard.store_progress(&inbox, filter, upto).await;
             }
@@ -521,7 +540,7 @@ impl Shard {
         self.find(me).is_some_and(|conn| conn.borrow().is_open())
     }
 
-    fn page_is_queued(&self, me: SessionRef) {
+    fn continue_reading(&self, me: SessionRef) {
         let Some(conn) = self.find(me) else { return };
         let mut conn_ref = conn.borrow_mut();
         if let Some(cursor) = conn_ref.retained.front_mut() {

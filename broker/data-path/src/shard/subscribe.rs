@@ -335,10 +335,16 @@ impl Shard {
             self.node.routes.add(&tenant, routes)
         };
         self.report_over_quota(conn, Quota::TransientSubscriptions, &over_quota);
-        let shard = Rc::clone(self);
+        let (shard, must_catch_up) = (Rc::clone(self), self.must_catch_up(conn, self.node.clock.now()));
         self.spawn_for(me, async move {
             let mut cursors = Vec::with_capacity(added.len());
-            let (committed, is_updated) = tokio::join!(committed, shard.update_retained());
+            // Otherwise the retained messages would wait for this after SUBACK, and newer ones could overtake them.
+            let caught_up = async {
+                if must_catch_up {
+                    drop(tokio::time::timeout(shard.node.confirmation.timeout(), shard.catch_up()).await);
+                }
+            };
+            let (committed, is_updated, ()) = tokio::join!(committed, shard.update_retained(), caught_up);
             let is_committed = matches!(committed, Ok(Ok(())));
             if is_committed && !is_updated {
                 // The commit shows that there is a leader again.

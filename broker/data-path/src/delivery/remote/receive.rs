@@ -3,7 +3,7 @@
 use super::OtherNodes;
 use crate::delivery::batch::{BatchMessage, BatchReader, BatchTarget};
 use crate::delivery::live::{Matching, Target};
-use crate::delivery::mailbox::{ShardCommand, ShardHandle};
+use crate::delivery::mailbox::{Authorize, ShardCommand, ShardHandle};
 use crate::delivery::node::Node;
 use crate::records::counters;
 use base_rpc::{Handler, Reply};
@@ -64,6 +64,8 @@ impl OtherNodes {
         let mut delivered = Delivered { messages: 0, wants_answer: false, answer: BytesMut::new() };
         let mut commands: Vec<Vec<ShardCommand>> = node.shards.iter().map(|_| Vec::new()).collect();
         let mut targets = Vec::new();
+        let is_behind = batch.as_ref().is_some_and(|batch| batch.access_changes > node.access_changes());
+        let authorize = if is_behind { Authorize::AfterCatchUp } else { Authorize::AtOnce };
         let mut connections = self.latest.lock(node.clock.now(), batch.as_ref().is_some_and(|batch| batch.has_recent));
         {
             let live = node.live_read();
@@ -106,7 +108,7 @@ impl OtherNodes {
                         }
                     }
                 }
-                node.to_commands(&Arc::new(message), &mut targets, &mut commands);
+                node.to_commands(&Arc::new(message), &mut targets, authorize, &mut commands);
             }
         }
         for (shard, commands) in node.shards.iter().zip(&mut commands) {

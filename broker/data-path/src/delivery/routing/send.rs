@@ -2,7 +2,7 @@
 
 use crate::delivery::batch::BatchTarget;
 use crate::delivery::live::Target;
-use crate::delivery::mailbox::ShardCommand;
+use crate::delivery::mailbox::{Authorize, ShardCommand};
 use crate::delivery::node::Node;
 use base_types::{Message, NodeId, TenantId};
 use smallvec::SmallVec;
@@ -12,7 +12,7 @@ impl Node {
     /// Sends a message to clients that are connected to this node.
     pub(crate) fn deliver_from_outside(&self, message: &Arc<Message>, targets: &mut Vec<Target>) {
         let mut commands: Vec<Vec<ShardCommand>> = self.shards.iter().map(|_| Vec::new()).collect();
-        self.to_commands(message, targets, &mut commands);
+        self.to_commands(message, targets, Authorize::AtOnce, &mut commands);
         for (shard, commands) in self.shards.iter().zip(&mut commands) {
             shard.send_all(commands);
         }
@@ -37,6 +37,7 @@ impl Node {
         &self,
         message: &Arc<Message>,
         targets: &mut Vec<Target>,
+        authorize: Authorize,
         commands: &mut [Vec<ShardCommand>],
     ) {
         targets.sort_by_key(|t| t.session.shard);
@@ -49,7 +50,7 @@ impl Node {
                 of_shard.push(next);
             }
             if let Some(commands) = commands.get_mut(usize::from(shard)) {
-                commands.push(ShardCommand::Deliver { message: Arc::clone(message), targets: of_shard });
+                commands.push(ShardCommand::Deliver { message: Arc::clone(message), targets: of_shard, authorize });
             }
         }
     }

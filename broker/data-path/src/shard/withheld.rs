@@ -1,0 +1,220 @@
+//! Withholds messages from clients whose access may have been revoked without this node's knowledge (P8, P13).
+//!
+//! After a partition, messages can reach a node before its route store has the current users, bans and tenants. So
+//! messages from the retained message store, and those of a node that knows more access changes than this one, need a
+//! recent confirmation. They are marked with [`Authorize::AfterCatchUp`]. Other messages need no quorum, and wait only
+//! behind a withheld message for the same client.
+//!
+//! If no confirmation comes, the shard drops the marked messages and delivers the others. Once it has caught up, it
+//! disconnects the clean sessions that missed a message, so that they read the retained messages again (P11).
+
+use super::connection::Conn;
+use super::deliver::Frames;
+use super::inbox::CONFIRM_AGAIN;
+use super::{Moment, Shard};
+use crate::delivery::confirmation::BOUND;
+use crate::delivery::live::{SessionRef, Target};
+use crate::delivery::mailbox::{Authorize, ShardCommand};
+use crate::records::counters;
+use base_types::Message;
+use inbox_api::WillFate;
+use mqtt_codec::ReasonCode;
+use mqtt_session::Event;
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::pin::pin;
+use std::rc::Rc;
+use std::sync::{Arc, Weak};
+use std::time::Instant;
+use tokio::sync::{Notify, oneshot};
+use tokio::time::{sleep, timeout};
+
+/// Maximum size of a shard's withheld messages, in bytes.
+const BYTES_MAX: usize = 32 << 20;
+/// Maximum wait of a message, in multiples of `Confirmation::timeout`. It outlasts an election.
+const WAIT_TIMEOUTS: u32 = 3;
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Stage {
+    #[default]
+    Idle,
+    /// A task waits for a confirmation, and so do messages.
+    Waiting,
+    /// The task still waits, but messages no longer do.
+    GivenUp,
+}
+
+struct Waiting {
+    message: Arc<Message>,
+    target: Target,
+    authorize: Authorize,
+}
+
+/// Messages that wait until a shard has the current users, rules, bans and tenants.
+#[derive(Default)]
+pub(super) struct Withheld {
+    stage: Cell<Stage>,
+    messages: RefCell<BTreeMap<SessionRef, Vec<Waiting>>>,
+    /// Size of the messages that were withheld during the current wait.
+    bytes: Cell<usize>,
+    /// Message that was withheld last. Its size counts once for all its receivers.
+    last: RefCell<Weak<Message>>,
+    /// Value of `Confirmation::resumed` with which the shard has last caught up, and the time of that.
+    caught_up: Cell<Option<(u64, Instant)>>,
+    has_caught_up: Notify,
+}
+
+impl Withheld {
+    /// Returns whether messages wait for a client.
+    #[inline]
+    pub(super) fn has(&self, session: SessionRef) -> bool {
+        self.stage.get() == Stage::Waiting && self.messages.borrow().contains_key(&session)
+    }
+}
+
+impl Shard {
+    /// Returns whether the shard must [catch up](Self::catch_up) before it can trust the access of a client.
+    pub(super) fn must_catch_up(&self, conn: &mut Conn, now: Instant) -> bool {
+        self.has_revocable_access(conn) && !self.has_current_access(now)
+    }
+
+    fn has_current_access(&self, now: Instant) -> bool {
+        let confirmation = &self.node.confirmation;
+        // Between distant nodes, even a new confirmation can be too old for `covers_delivery`.
+        let holds = |(resumed, at): (u64, Instant)| {
+            (confirmation.covers_delivery(now) || now.saturating_duration_since(at) <= BOUND)
+                && resumed == confirmation.resumed()
+        };
+        self.withheld.stage.get() == Stage::Idle && self.withheld.caught_up.get().is_some_and(holds)
+    }
+
+    /// Delivers a message that is marked with [`Authorize::AfterCatchUp`], now or later.
+    pub(super) fn deliver_after_catch_up(
+        self: &Rc<Self>,
+        at: Moment,
+        message: &Arc<Message>,
+        target: Target,
+        frames: &mut Frames,
+    ) {
+        let must_wait = match self.find(target.session) {
+            Some(conn) => self.must_catch_up(&mut conn.borrow_mut(), at.now),
+            // Another member of the shared subscription would get the message.
+            None => target.group.is_some() && self.node.other_nodes.is_in_cluster() && !self.has_current_access(at.now),
+        };
+        if must_wait {
+            self.withhold(message, target, Authorize::AfterCatchUp);
+        } else {
+            self.deliver(at, message, target, frames);
+        }
+    }
+
+    /// Keeps a message until the shard has caught up. An unmarked message must follow a withheld one.
+    #[cold]
+    pub(super) fn withhold(self: &Rc<Self>, message: &Arc<Message>, target: Target, authorize: Authorize) {
+        self.begin_catch_up();
+        let withheld = &self.withheld;
+        if withheld.stage.get() == Stage::GivenUp {
+            return self.drop_withheld(target.session);
+        }
+        let is_repeated = withheld.last.replace(Arc::downgrade(message)).as_ptr() == Arc::as_ptr(message);
+        let own_bytes = if is_repeated { 0 } else { size_of::<Message>() + message.cost() };
+        withheld.bytes.set(withheld.bytes.get() + size_of::<Waiting>() + own_bytes);
+        let waiting = Waiting { message: Arc::clone(message), target, authorize };
+        withheld.messages.borrow_mut().entry(waiting.target.session).or_default().push(waiting);
+        if withheld.bytes.get() > BYTES_MAX {
+            self.give_up_withheld();
+        }
+    }
+
+    /// Delivers the withheld messages of a client whose access is confirmed.
+    pub(super) fn deliver_withheld(self: &Rc<Self>, session: SessionRef) {
+        let Some(messages) = self.withheld.messages.borrow_mut().remove(&session) else { return };
+        let at = self.moment();
+        for Waiting { message, target, .. } in messages {
+            self.deliver(at, &message, target, &mut Frames::new(1));
+        }
+    }
+
+    /// Waits until the current users, rules, bans and tenants apply to all clients of this shard.
+    pub(super) async fn catch_up(self: &Rc<Self>) {
+        let has_caught_up = self.withheld.has_caught_up.notified();
+        self.begin_catch_up();
+        has_caught_up.await;
+    }
+
+    fn begin_catch_up(self: &Rc<Self>) {
+        if self.withheld.stage.get() != Stage::Idle {
+            return;
+        }
+        self.withheld.stage.set(Stage::Waiting);
+        let (shard, deadline) =
+            (Rc::clone(self), self.node.clock.now() + self.node.confirmation.timeout() * WAIT_TIMEOUTS);
+        super::SHARD.spawn_local(async move {
+            let mut applied = pin!(shard.apply_current_access());
+            while timeout(CONFIRM_AGAIN, &mut applied).await.is_err() {
+                if shard.node.clock.now() >= deadline {
+                    shard.give_up_withheld();
+                }
+            }
+            shard.end_catch_up();
+        });
+    }
+
+    async fn apply_current_access(&self) {
+        let node = &self.node;
+        loop {
+            let is_confirmed = node.confirm_routes().await.is_ok();
+            let resumed = node.confirmation.resumed();
+            if is_confirmed && node.refresh_access() {
+                // The commands that disconnect the revoked clients are ahead of this one.
+                let (barrier, passed) = oneshot::channel();
+                self.mailbox.push(ShardCommand::Barrier(barrier));
+                drop(passed.await);
+                let now = node.clock.now();
+                // The process may have been suspended meanwhile.
+                if !node.confirmation.is_overdue(now) && resumed == node.confirmation.resumed() {
+                    return self.withheld.caught_up.set(Some((resumed, now)));
+                }
+            } else {
+                sleep(CONFIRM_AGAIN).await;
+            }
+        }
+    }
+
+    fn end_catch_up(self: &Rc<Self>) {
+        self.withheld.bytes.set(0);
+        if self.withheld.stage.replace(Stage::Idle) == Stage::GivenUp {
+            for conn in self.connections() {
+                let has_missed = conn.borrow_mut().rare.as_mut().is_some_and(|it| std::mem::take(&mut it.has_missed));
+                if has_missed && conn.borrow().subscribes_live() {
+                    let (reason, will) = (ReasonCode::ServerBusy, WillFate::Publish);
+                    self.dispatch_to(&conn, Event::Disconnect { reason, will });
+                }
+            }
+        }
+        let sessions: Vec<_> = self.withheld.messages.borrow().keys().copied().collect();
+        for session in sessions {
+            self.deliver_withheld(session);
+        }
+        self.withheld.has_caught_up.notify_waiters();
+    }
+
+    /// Drops the marked messages, so that those behind them continue without a quorum.
+    fn give_up_withheld(self: &Rc<Self>) {
+        self.withheld.stage.set(Stage::GivenUp);
+        let at = self.moment();
+        for Waiting { message, target, authorize } in self.withheld.messages.take().into_values().flatten() {
+            match authorize {
+                Authorize::AtOnce => self.deliver(at, &message, target, &mut Frames::new(1)),
+                Authorize::AfterCatchUp => self.drop_withheld(target.session),
+            }
+        }
+    }
+
+    fn drop_withheld(&self, session: SessionRef) {
+        let Some(conn) = self.find(session) else { return self.count_dropped(counters::UNAVAILABLE, 1) };
+        let mut conn = conn.borrow_mut();
+        conn.rare().has_missed = true;
+        self.report_dropped(&conn, counters::UNAVAILABLE, 1);
+    }
+}

@@ -1,0 +1,162 @@
+//! Tests of deliveries at a node that receives messages before it learns of access changes.
+
+use crate::delivery::batch::BatchTarget;
+use crate::delivery::node::Node;
+use crate::records::counters;
+use crate::testing::{Cluster, Device, Member, clean, publish};
+use base_types::{Message, QoS, TenantId, TopicName, WallMs};
+use bytes::Bytes;
+use management::model::BanKind;
+use mqtt_auth::ClusterRules;
+use mqtt_codec::{Packet, Publish, ReasonCode, Version};
+use mqtt_session::Settings;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+/// Timing factor with which messages wait for a minute, so that only the test ends their wait.
+const PATIENT: u32 = 20;
+
+/// Changes that lock out the client `device`.
+const REVOCATIONS: [fn(&Node); 3] = [
+    |node| set_rules(node, "rules: [{deny: connect, clients: device}, {allow: all, topics: t}]"),
+    |node| {
+        node.bans.set(&TenantId::default(), BanKind::Client, "device", Some(WallMs(u64::MAX)));
+    },
+    |node| {
+        let settings = Settings { enabled: false, ..Settings::default() };
+        node.tenants.configure(&[(TenantId::default(), Arc::new(settings))].into());
+    },
+];
+
+fn set_rules(node: &Node, rules: &str) {
+    node.access.set_cluster_rules(ClusterRules::parse(rules).unwrap());
+}
+
+/// Starts two nodes, and connects a subscriber to the second one.
+async fn start(timing_factor: u32) -> (Cluster, Device) {
+    let cluster = Cluster::start_distant(2, timing_factor).await;
+    set_rules(&cluster.members[1].node, "rules: [{allow: all, topics: t}]");
+    let mut device = cluster.connect(1, clean(Version::V5, "device")).await;
+    device.subscribe("t", QoS::AtLeastOnce).await;
+    (cluster, device)
+}
+
+/// Keeps confirmations from the second node until [`heal`]. Only then does a refresh find the change.
+fn fall_behind(cluster: &Cluster, change: fn(&Node)) {
+    let Member { node, to_inboxes, .. } = &cluster.members[1];
+    to_inboxes.is_electing.store(true, Ordering::Relaxed);
+    cluster.skip(Duration::from_secs(30));
+    let (weak, range) = (Arc::downgrade(node), Arc::clone(to_inboxes));
+    node.refresh_access_with(move || {
+        if let Some(node) = weak.upgrade().filter(|_| !range.is_electing.load(Ordering::Relaxed)) {
+            change(&node);
+            node.recheck_access();
+        }
+        true
+    });
+}
+
+async fn heal(cluster: &Cluster) {
+    cluster.members[1].node.shards_have_delivered().await;
+    cluster.members[1].to_inboxes.is_electing.store(false, Ordering::Relaxed);
+}
+
+async fn retain(cluster: &Cluster, payload: &'static str) {
+    let mut publisher = cluster.connect(0, clean(Version::V5, "publisher")).await;
+    let answer = publisher.publish(Publish { retain: true, ..publish("t", payload, QoS::AtLeastOnce, 1) }).await;
+    assert!(matches!(answer, Some(Packet::PubAck(_))), "{answer:?}");
+    cluster.members[1].node.retain.fresh().await.unwrap();
+}
+
+/// Sends a QoS 0 message from the first node to the second one, and waits until it has reached the shards there.
+async fn forward(cluster: &Cluster, payload: &'static str) {
+    let (from, to) = (&cluster.members[0].node, &cluster.members[1].node);
+    let message = Message {
+        topic: TopicName::new("t").unwrap(),
+        payload: Bytes::from_static(payload.as_bytes()),
+        qos: QoS::AtMostOnce,
+        retain: false,
+        properties: Bytes::new(),
+        expires_at: None,
+        publisher: None,
+    };
+    from.send_to_node(to.run.node, &TenantId::default(), &BatchTarget::Subscribers, &message, &[]);
+    from.other_nodes.has_delivered(to.run.node).await;
+    to.shards_have_delivered().await;
+}
+
+#[tokio::test]
+async fn a_revoked_client_gets_no_retained_publish_that_reaches_its_node_before_the_revocation() {
+    for revoke in REVOCATIONS {
+        let (cluster, mut device) = start(PATIENT).await;
+        fall_behind(&cluster, revoke);
+        retain(&cluster, "secret").await;
+        heal(&cluster).await;
+        assert_eq!(device.next_message().await, None);
+    }
+}
+
+#[tokio::test]
+async fn a_revoked_client_gets_no_message_from_a_node_that_knows_the_revocation() {
+    for revoke in REVOCATIONS {
+        let (cluster, mut device) = start(PATIENT).await;
+        fall_behind(&cluster, revoke);
+        cluster.members[0].node.set_access_changes(1);
+        forward(&cluster, "secret").await;
+        heal(&cluster).await;
+        assert_eq!(device.next_message().await, None);
+    }
+}
+
+#[tokio::test]
+async fn a_new_subscription_gets_retained_messages_only_with_confirmed_access() {
+    let nothing: fn(&Node) = |_| {};
+    for (change, is_allowed) in [(REVOCATIONS[2], false), (nothing, true)] {
+        let cluster = Cluster::start(2).await;
+        set_rules(&cluster.members[1].node, "rules: [{allow: all, topics: t}]");
+        let mut device = cluster.connect(1, clean(Version::V5, "device")).await;
+        fall_behind(&cluster, change);
+        retain(&cluster, "secret").await;
+        device.subscribe("t", QoS::AtLeastOnce).await;
+        heal(&cluster).await;
+        assert_eq!(device.next_message().await.is_some(), is_allowed);
+    }
+}
+
+#[tokio::test]
+async fn withheld_messages_keep_their_order() {
+    let (cluster, mut device) = start(PATIENT).await;
+    fall_behind(&cluster, |_| {});
+    retain(&cluster, "first").await;
+    forward(&cluster, "second").await;
+    heal(&cluster).await;
+    assert_eq!([device.payload().await, device.payload().await], ["first", "second"]);
+}
+
+#[tokio::test]
+async fn nodes_with_the_same_access_changes_exchange_messages_without_a_confirmation() {
+    let (cluster, mut device) = start(PATIENT).await;
+    fall_behind(&cluster, |_| {});
+    for member in &cluster.members {
+        member.node.set_access_changes(7);
+    }
+    forward(&cluster, "live").await;
+    assert_eq!(device.payload().await, "live");
+}
+
+#[tokio::test]
+async fn without_a_confirmation_qos_0_continues_and_a_client_that_missed_a_message_leaves_afterwards() {
+    let (cluster, mut device) = start(PATIENT).await;
+    fall_behind(&cluster, |_| {});
+    retain(&cluster, "missed").await;
+    forward(&cluster, "behind").await;
+    cluster.skip(Duration::from_secs(61));
+    assert_eq!(device.payload().await, "behind");
+    forward(&cluster, "later").await;
+    assert_eq!(device.payload().await, "later");
+    assert_eq!(cluster.members[1].node.metrics.node().dropped.get(counters::UNAVAILABLE), 1);
+    heal(&cluster).await;
+    let end = device.read().await;
+    assert!(matches!(&end, Some(Packet::Disconnect(it)) if it.reason_code == ReasonCode::ServerBusy), "{end:?}");
+}
