@@ -163,7 +163,10 @@ pub(super) static KINDS: &[Kind] = &[
         "revoke-while-cut-off",
         Access,
         revocations::while_cut_off,
-        &[("reads", &["queue", "stream"]), ("writes", &["nothing", "retained", "in-flight", "awaiting-service"])],
+        &[
+            ("reads", &["queue", "stream", "retained"]),
+            ("writes", &["nothing", "retained", "in-flight", "awaiting-service"]),
+        ],
     ),
     action("deny-subscription", Access, revocations::deny_subscription, &[("by", &["rules", "service"])]),
     action("deny-will", Access, revocations::deny_will, &[]),

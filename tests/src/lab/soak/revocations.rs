@@ -45,9 +45,13 @@ pub(super) fn require_nothing(site: &mut Site<'_>, reader: Reader, who: &str) ->
 }
 
 pub(super) fn publish(site: &mut Site<'_>, tenant: &str, payload: &'static str) -> io::Result<()> {
+    publish_as(site, tenant, payload, false)
+}
+
+fn publish_as(site: &mut Site<'_>, tenant: &str, payload: &'static str, retain: bool) -> io::Result<()> {
     let tenant = tenant.to_owned();
     site.retry(move |mqtt, _| {
-        match login(mqtt, &tenant, Connect::clean(Level::V5, "writer"))?.publish("secret", payload, 1, false)? {
+        match login(mqtt, &tenant, Connect::clean(Level::V5, "writer"))?.publish("secret", payload, 1, retain)? {
             code @ 0x80.. => Err(io::Error::other(format!("a message of {tenant} got the code {code:#x}"))),
             _ => Ok(()),
         }
@@ -83,7 +87,7 @@ fn remove_user(site: &mut Site<'_>, tenant: &str, user: &str) -> io::Result<()> 
 }
 
 /// Removes, bans and restricts three users whose node is cut off, and then publishes a message. None of them may get it
-/// from its queue or from a stream when the node returns, or leave a retained message there.
+/// from its queue, a stream or the retained message store when the node returns, or leave a retained message there.
 pub(super) fn while_cut_off(site: &mut Site<'_>) -> io::Result<()> {
     if site.step.is("writes", "in-flight") {
         return site.without_fault(deny_retries);
@@ -101,10 +105,12 @@ pub(super) fn while_cut_off(site: &mut Site<'_>) -> io::Result<()> {
             site.insist(&["stream", "create", "side", "secret", "--max-size", "1MB", "--tenant", &tenant])?;
         }
         let (mut clients, mut writers, mqtt) = (Vec::new(), Vec::new(), site.cluster.mqtt(node));
-        let retains = site.step.is("writes", "retained");
+        let (retains, reads_retained) = (site.step.is("writes", "retained"), site.step.is("reads", "retained"));
         for user in ["removed", "banned", "denied"] {
             let (session, filter) = if reads_stream {
                 (Connect::clean(Level::V5, user), format!("$share/stream:side:{user}/#"))
+            } else if reads_retained {
+                (Connect::clean(Level::V5, user), "secret".to_owned())
             } else {
                 (Connect::persistent(Level::V5, user), "secret".to_owned())
             };
@@ -120,7 +126,7 @@ pub(super) fn while_cut_off(site: &mut Site<'_>) -> io::Result<()> {
             }
         }
         // A node takes more care with the first message of a connection.
-        publish(site, &tenant, ALLOWED)?;
+        publish_as(site, &tenant, ALLOWED, reads_retained)?;
         let readers = site.beside_clients(TIMEOUT, move || {
             let readers = clients.into_iter().map(|(user, mut client)| client.message().map(|_| (user, read(client))));
             readers.collect::<io::Result<Vec<_>>>()
@@ -133,7 +139,7 @@ pub(super) fn while_cut_off(site: &mut Site<'_>) -> io::Result<()> {
         ask(site, format!("POST /api/v1/users/import?tenant={tenant}"), rules)?;
         // A node that is back already may use its old rules for another 250 ms.
         if site.victim().is_some() {
-            publish(site, &tenant, "published after the revocation")?;
+            publish_as(site, &tenant, "published after the revocation", reads_retained)?;
         }
         if retains && site.victim().is_some() {
             // The node may have closed these connections. Otherwise, it answers a PINGREQ once it has read the message.
@@ -147,7 +153,7 @@ pub(super) fn while_cut_off(site: &mut Site<'_>) -> io::Result<()> {
         site.end_fault()?;
         site.until_healthy()?;
         if retains {
-            let page = ask(site, format!("GET /api/v1/retained?filter=%23&tenant={tenant}"), Value::Null)?;
+            let page = ask(site, format!("GET /api/v1/retained?filter=left%2F%23&tenant={tenant}"), Value::Null)?;
             if page["messages"] != json!([]) {
                 site.load.report(Breach::Access, format!("revoked users have left retained messages: {page}"));
             }
