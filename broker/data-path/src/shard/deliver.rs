@@ -104,7 +104,7 @@ impl Shard {
     /// Delivers a message to one client of this shard (thread).
     pub(super) fn deliver(self: &Rc<Self>, at: Moment, message: &Arc<Message>, target: Target, frames: &mut Frames) {
         if self.withheld.has(target.session) {
-            return self.withhold(message, target, Authorize::AtOnce);
+            return self.withhold(at.now, message, target, Authorize::AtOnce);
         }
         let conn = self.find(target.session);
         if let Some((tenant, group)) = target.group.as_deref()

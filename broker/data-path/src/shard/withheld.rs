@@ -5,14 +5,15 @@
 //! recent confirmation. They are marked with [`Authorize::AfterCatchUp`]. Other messages need no quorum, and wait only
 //! behind a withheld message for the same client.
 //!
-//! If no confirmation comes, the shard drops the marked messages and delivers the others. Once it has caught up, it
-//! disconnects the clean sessions that missed a message, so that they read the retained messages again (P11).
+//! If no confirmation comes in time for a marked message, the shard drops it and delivers the unmarked ones behind it.
+//! Once it has caught up, it disconnects the clean sessions that missed a message, so that they read the retained
+//! messages again (P11).
 
 use super::connection::Conn;
 use super::deliver::Frames;
 use super::inbox::CONFIRM_AGAIN;
 use super::{Moment, Shard};
-use crate::delivery::confirmation::BOUND;
+use crate::delivery::confirmation::{BOUND, FRESH_WAIT};
 use crate::delivery::live::{SessionRef, Target};
 use crate::delivery::mailbox::{Authorize, ShardCommand};
 use crate::records::counters;
@@ -25,37 +26,33 @@ use std::collections::BTreeMap;
 use std::pin::pin;
 use std::rc::Rc;
 use std::sync::{Arc, Weak};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{sleep, timeout};
 
-/// Maximum size of a shard's withheld messages, in bytes.
-const BYTES_MAX: usize = 32 << 20;
-/// Maximum wait of a message, in multiples of `Confirmation::timeout`. It outlasts an election.
+/// Size of a shard's withheld messages, in bytes, above which they wait only as long as a working leader may need.
+const BYTES_HIGH: usize = 32 << 20;
+/// Wait of a message between distant nodes, in multiples of `Confirmation::timeout`. It outlasts an election.
 const WAIT_TIMEOUTS: u32 = 3;
-
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum Stage {
-    #[default]
-    Idle,
-    /// A task waits for a confirmation, and so do messages.
-    Waiting,
-    /// The task still waits, but messages no longer do.
-    GivenUp,
-}
 
 struct Waiting {
     message: Arc<Message>,
     target: Target,
     authorize: Authorize,
+    since: Instant,
+    /// Share of this entry in [`Withheld::bytes`].
+    bytes: usize,
 }
 
 /// Messages that wait until a shard has the current users, rules, bans and tenants.
 #[derive(Default)]
 pub(super) struct Withheld {
-    stage: Cell<Stage>,
+    /// Whether a task waits for a confirmation.
+    is_catching_up: Cell<bool>,
+    /// Whether a client has missed a message during this wait.
+    has_missed: Cell<bool>,
     messages: RefCell<BTreeMap<SessionRef, Vec<Waiting>>>,
-    /// Size of the messages that were withheld during the current wait.
+    /// Size of `messages`.
     bytes: Cell<usize>,
     /// Message that was withheld last. Its size counts once for all its receivers.
     last: RefCell<Weak<Message>>,
@@ -68,7 +65,7 @@ impl Withheld {
     /// Returns whether messages wait for a client.
     #[inline]
     pub(super) fn has(&self, session: SessionRef) -> bool {
-        self.stage.get() == Stage::Waiting && self.messages.borrow().contains_key(&session)
+        self.is_catching_up.get() && self.messages.borrow().contains_key(&session)
     }
 }
 
@@ -85,7 +82,7 @@ impl Shard {
             (confirmation.covers_delivery(now) || now.saturating_duration_since(at) <= BOUND)
                 && resumed == confirmation.resumed()
         };
-        self.withheld.stage.get() == Stage::Idle && self.withheld.caught_up.get().is_some_and(holds)
+        !self.withheld.is_catching_up.get() && self.withheld.caught_up.get().is_some_and(holds)
     }
 
     /// Delivers a message that is marked with [`Authorize::AfterCatchUp`], now or later.
@@ -102,7 +99,7 @@ impl Shard {
             None => target.group.is_some() && self.node.other_nodes.is_in_cluster() && !self.has_current_access(at.now),
         };
         if must_wait {
-            self.withhold(message, target, Authorize::AfterCatchUp);
+            self.withhold(at.now, message, target, Authorize::AfterCatchUp);
         } else {
             self.deliver(at, message, target, frames);
         }
@@ -110,27 +107,28 @@ impl Shard {
 
     /// Keeps a message until the shard has caught up. An unmarked message must follow a withheld one.
     #[cold]
-    pub(super) fn withhold(self: &Rc<Self>, message: &Arc<Message>, target: Target, authorize: Authorize) {
+    pub(super) fn withhold(
+        self: &Rc<Self>,
+        since: Instant,
+        message: &Arc<Message>,
+        target: Target,
+        authorize: Authorize,
+    ) {
         self.begin_catch_up();
         let withheld = &self.withheld;
-        if withheld.stage.get() == Stage::GivenUp {
-            return self.drop_withheld(target.session);
-        }
         let is_repeated = withheld.last.replace(Arc::downgrade(message)).as_ptr() == Arc::as_ptr(message);
-        let own_bytes = if is_repeated { 0 } else { size_of::<Message>() + message.cost() };
-        withheld.bytes.set(withheld.bytes.get() + size_of::<Waiting>() + own_bytes);
-        let waiting = Waiting { message: Arc::clone(message), target, authorize };
+        let bytes = size_of::<Waiting>() + if is_repeated { 0 } else { size_of::<Message>() + message.cost() };
+        withheld.bytes.set(withheld.bytes.get() + bytes);
+        let waiting = Waiting { message: Arc::clone(message), target, authorize, since, bytes };
         withheld.messages.borrow_mut().entry(waiting.target.session).or_default().push(waiting);
-        if withheld.bytes.get() > BYTES_MAX {
-            self.give_up_withheld();
-        }
     }
 
     /// Delivers the withheld messages of a client whose access is confirmed.
     pub(super) fn deliver_withheld(self: &Rc<Self>, session: SessionRef) {
         let Some(messages) = self.withheld.messages.borrow_mut().remove(&session) else { return };
         let at = self.moment();
-        for Waiting { message, target, .. } in messages {
+        for Waiting { message, target, bytes, .. } in messages {
+            self.withheld.bytes.set(self.withheld.bytes.get() - bytes);
             self.deliver(at, &message, target, &mut Frames::new(1));
         }
     }
@@ -143,21 +141,23 @@ impl Shard {
     }
 
     fn begin_catch_up(self: &Rc<Self>) {
-        if self.withheld.stage.get() != Stage::Idle {
+        if self.withheld.is_catching_up.replace(true) {
             return;
         }
-        self.withheld.stage.set(Stage::Waiting);
-        let (shard, deadline) =
-            (Rc::clone(self), self.node.clock.now() + self.node.confirmation.timeout() * WAIT_TIMEOUTS);
+        let shard = Rc::clone(self);
         super::SHARD.spawn_local(async move {
             let mut applied = pin!(shard.apply_current_access());
             while timeout(CONFIRM_AGAIN, &mut applied).await.is_err() {
-                if shard.node.clock.now() >= deadline {
-                    shard.give_up_withheld();
-                }
+                shard.expire_withheld(shard.withheld_wait_max());
             }
             shard.end_catch_up();
         });
+    }
+
+    /// Returns how long a message may wait. Its publisher waits as long for a confirmation, and then gets a PUBACK.
+    fn withheld_wait_max(&self) -> Duration {
+        let timeout = self.node.confirmation.timeout();
+        if self.withheld.bytes.get() > BYTES_HIGH { timeout / 4 } else { FRESH_WAIT.max(timeout * WAIT_TIMEOUTS) }
     }
 
     async fn apply_current_access(&self) {
@@ -182,8 +182,12 @@ impl Shard {
     }
 
     fn end_catch_up(self: &Rc<Self>) {
-        self.withheld.bytes.set(0);
-        if self.withheld.stage.replace(Stage::Idle) == Stage::GivenUp {
+        self.withheld.is_catching_up.set(false);
+        let sessions: Vec<_> = self.withheld.messages.borrow().keys().copied().collect();
+        for session in sessions {
+            self.deliver_withheld(session);
+        }
+        if self.withheld.has_missed.take() {
             for conn in self.connections() {
                 let has_missed = conn.borrow_mut().rare.as_mut().is_some_and(|it| std::mem::take(&mut it.has_missed));
                 if has_missed && conn.borrow().subscribes_live() {
@@ -192,21 +196,26 @@ impl Shard {
                 }
             }
         }
-        let sessions: Vec<_> = self.withheld.messages.borrow().keys().copied().collect();
-        for session in sessions {
-            self.deliver_withheld(session);
-        }
         self.withheld.has_caught_up.notify_waiters();
     }
 
-    /// Drops the marked messages, so that those behind them continue without a quorum.
-    fn give_up_withheld(self: &Rc<Self>) {
-        self.withheld.stage.set(Stage::GivenUp);
+    /// Drops the marked messages that have waited for `wait_max`, so that those behind them continue without a quorum.
+    pub(super) fn expire_withheld(self: &Rc<Self>, wait_max: Duration) {
         let at = self.moment();
-        for Waiting { message, target, authorize } in self.withheld.messages.take().into_values().flatten() {
-            match authorize {
-                Authorize::AtOnce => self.deliver(at, &message, target, &mut Frames::new(1)),
-                Authorize::AfterCatchUp => self.drop_withheld(target.session),
+        let stays = |it: &Waiting| {
+            it.authorize == Authorize::AfterCatchUp && at.now.saturating_duration_since(it.since) < wait_max
+        };
+        for (session, mut messages) in self.withheld.messages.take() {
+            let end = messages.iter().position(stays).unwrap_or(messages.len());
+            for Waiting { message, target, authorize, bytes, .. } in messages.drain(..end) {
+                self.withheld.bytes.set(self.withheld.bytes.get() - bytes);
+                match authorize {
+                    Authorize::AtOnce => self.deliver(at, &message, target, &mut Frames::new(1)),
+                    Authorize::AfterCatchUp => self.drop_withheld(session),
+                }
+            }
+            if !messages.is_empty() {
+                self.withheld.messages.borrow_mut().insert(session, messages);
             }
         }
     }
@@ -215,6 +224,7 @@ impl Shard {
         let Some(conn) = self.find(session) else { return self.count_dropped(counters::UNAVAILABLE, 1) };
         let mut conn = conn.borrow_mut();
         conn.rare().has_missed = true;
+        self.withheld.has_missed.set(true);
         self.report_dropped(&conn, counters::UNAVAILABLE, 1);
     }
 }

@@ -160,3 +160,30 @@ async fn without_a_confirmation_qos_0_continues_and_a_client_that_missed_a_messa
     let end = device.read().await;
     assert!(matches!(&end, Some(Packet::Disconnect(it)) if it.reason_code == ReasonCode::ServerBusy), "{end:?}");
 }
+
+#[tokio::test]
+async fn a_message_that_arrives_at_the_end_of_a_long_wait_is_delivered() {
+    let (cluster, mut device) = start(PATIENT).await;
+    fall_behind(&cluster, |_| {});
+    retain(&cluster, "missed").await;
+    forward(&cluster, "behind").await;
+    cluster.skip(Duration::from_secs(61));
+    assert_eq!(device.payload().await, "behind");
+    retain(&cluster, "in time").await;
+    heal(&cluster).await;
+    assert_eq!(device.payload().await, "in time");
+}
+
+#[tokio::test]
+async fn a_burst_is_not_dropped_before_a_leader_can_answer() {
+    let (cluster, mut device) = start(4 * PATIENT).await;
+    fall_behind(&cluster, |_| {});
+    cluster.members[0].node.set_access_changes(1);
+    let large: &'static str = "x".repeat(1_000_000).leak();
+    for _ in 0..35 {
+        forward(&cluster, large).await;
+    }
+    assert_eq!(cluster.members[1].node.metrics.node().dropped.get(counters::UNAVAILABLE), 0);
+    heal(&cluster).await;
+    assert_eq!(device.payload().await.len(), large.len());
+}
