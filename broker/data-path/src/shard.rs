@@ -119,7 +119,7 @@ use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::task::Waker;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 use telemetry::ShardMetrics;
 use timers::Timers;
 use tokio::task::LocalSet;
@@ -227,6 +227,7 @@ impl Shard {
                 tokio::task::yield_now().await;
             }
         }
+        self.expire_withheld(Duration::ZERO);
         self.until_detached().await;
         self.send_batches();
         flusher.abort();

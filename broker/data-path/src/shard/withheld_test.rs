@@ -1,11 +1,13 @@
 //! Tests of deliveries at a node that receives messages before it learns of access changes.
 
 use crate::delivery::batch::BatchTarget;
+use crate::delivery::mailbox::ShardCommand;
 use crate::delivery::node::Node;
 use crate::records::counters;
-use crate::testing::{Cluster, Device, Member, clean, publish};
+use crate::testing::{Cluster, Device, Member, clean, publish, until};
 use base_types::{Message, QoS, TenantId, TopicName, WallMs};
 use bytes::Bytes;
+use inbox_api::WillFate;
 use management::model::BanKind;
 use mqtt_auth::ClusterRules;
 use mqtt_codec::{Packet, Publish, ReasonCode, Version};
@@ -186,4 +188,18 @@ async fn a_burst_is_not_dropped_before_a_leader_can_answer() {
     assert_eq!(cluster.members[1].node.metrics.node().dropped.get(counters::UNAVAILABLE), 0);
     heal(&cluster).await;
     assert_eq!(device.payload().await.len(), large.len());
+}
+
+#[tokio::test]
+async fn a_message_that_is_still_withheld_at_shutdown_is_counted() {
+    let (cluster, mut device) = start(PATIENT).await;
+    fall_behind(&cluster, |_| {});
+    retain(&cluster, "missed").await;
+    let node = &cluster.members[1].node;
+    for shard in node.shards.iter() {
+        shard.send(ShardCommand::Shutdown { wills: WillFate::Discard, reason: ReasonCode::ServerShuttingDown });
+    }
+    device.closed().await;
+    drop(device);
+    until("the message is counted", || node.metrics.node().dropped.get(counters::UNAVAILABLE) == 1).await;
 }
