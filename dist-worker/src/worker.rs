@@ -236,6 +236,11 @@ impl DistWorker {
         self.change(Op::Remove, &routes).await
     }
 
+    /// Waits until the local replica has all changes committed before the call. Returns whether a leader confirmed it.
+    pub async fn catch_up(&self) -> bool {
+        self.range.linearize().await.is_ok()
+    }
+
     /// Removes all routes to `run`, a node process that has crashed or was restarted, and to earlier processes of the
     /// same node. Returns how many routes there were. Any node may call this, also repeatedly: a command that the
     /// process sent before it died may be committed after this call, and add routes again. So check

@@ -19,6 +19,7 @@ use crate::delivery::mailbox::{Authorize, ShardCommand};
 use crate::records::counters;
 use base_types::Message;
 use inbox_api::WillFate;
+use management::Condition;
 use mqtt_codec::ReasonCode;
 use mqtt_session::Event;
 use std::cell::{Cell, RefCell};
@@ -56,7 +57,8 @@ pub(super) struct Withheld {
     bytes: Cell<usize>,
     /// Message that was withheld last. Its size counts once for all its receivers.
     last: RefCell<Weak<Message>>,
-    /// Value of `Confirmation::resumed` with which the shard has last caught up, and the time of that.
+    /// Value of `Confirmation::resumed` with which the shard has last caught up, and the time until which that
+    /// holds without a newer confirmation.
     caught_up: Cell<Option<(u64, Instant)>>,
     has_caught_up: Notify,
 }
@@ -77,10 +79,8 @@ impl Shard {
 
     fn has_current_access(&self, now: Instant) -> bool {
         let confirmation = &self.node.confirmation;
-        // Between distant nodes, even a new confirmation can be too old for `covers_delivery`.
-        let holds = |(resumed, at): (u64, Instant)| {
-            (confirmation.covers_delivery(now) || now.saturating_duration_since(at) <= BOUND)
-                && resumed == confirmation.resumed()
+        let holds = |(resumed, until): (u64, Instant)| {
+            confirmation.covers_delivery(now) && resumed == confirmation.resumed() || now <= until
         };
         !self.withheld.is_catching_up.get() && self.withheld.caught_up.get().is_some_and(holds)
     }
@@ -160,20 +160,23 @@ impl Shard {
         if self.withheld.bytes.get() > BYTES_HIGH { timeout / 4 } else { FRESH_WAIT.max(timeout * WAIT_TIMEOUTS) }
     }
 
+    /// Asks only the route store, because a confirmation also waits for the leader of the session store.
     async fn apply_current_access(&self) {
-        let node = &self.node;
+        let (node, wait_max) = (&self.node, self.node.confirmation.timeout());
         loop {
-            let is_confirmed = node.confirm_routes().await.is_ok();
-            let resumed = node.confirmation.resumed();
-            if is_confirmed && node.refresh_access() {
+            let (began, resumed) = (node.clock.now(), node.confirmation.resumed());
+            let is_confirmed = timeout(wait_max, node.dist.catch_up()).await == Ok(true);
+            if is_confirmed && !node.conditions.has(Condition::NoLease) && node.refresh_access() {
                 // The commands that disconnect the revoked clients are ahead of this one.
                 let (barrier, passed) = oneshot::channel();
                 self.mailbox.push(ShardCommand::Barrier(barrier));
                 drop(passed.await);
                 let now = node.clock.now();
                 // The process may have been suspended meanwhile.
-                if !node.confirmation.is_overdue(now) && resumed == node.confirmation.resumed() {
-                    return self.withheld.caught_up.set(Some((resumed, now)));
+                if now.saturating_duration_since(began) <= wait_max {
+                    // Between distant nodes, the response alone can take longer than `covers_delivery` allows.
+                    let until = (began + wait_max / 4).max(now + BOUND);
+                    return self.withheld.caught_up.set(Some((resumed, until)));
                 }
             } else {
                 sleep(CONFIRM_AGAIN).await;

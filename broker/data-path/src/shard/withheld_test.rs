@@ -46,8 +46,9 @@ async fn start(timing_factor: u32) -> (Cluster, Device) {
 
 /// Keeps confirmations from the second node until [`heal`]. Only then does a refresh find the change.
 fn fall_behind(cluster: &Cluster, change: fn(&Node)) {
-    let Member { node, to_inboxes, .. } = &cluster.members[1];
+    let Member { node, to_inboxes, to_routes, .. } = &cluster.members[1];
     to_inboxes.is_electing.store(true, Ordering::Relaxed);
+    to_routes.is_electing.store(true, Ordering::Relaxed);
     cluster.skip(Duration::from_secs(30));
     let (weak, range) = (Arc::downgrade(node), Arc::clone(to_inboxes));
     node.refresh_access_with(move || {
@@ -62,6 +63,7 @@ fn fall_behind(cluster: &Cluster, change: fn(&Node)) {
 async fn heal(cluster: &Cluster) {
     cluster.members[1].node.shards_have_delivered().await;
     cluster.members[1].to_inboxes.is_electing.store(false, Ordering::Relaxed);
+    cluster.members[1].to_routes.is_electing.store(false, Ordering::Relaxed);
 }
 
 async fn retain(cluster: &Cluster, payload: &'static str) {
@@ -202,4 +204,15 @@ async fn a_message_that_is_still_withheld_at_shutdown_is_counted() {
     device.closed().await;
     drop(device);
     until("the message is counted", || node.metrics.node().dropped.get(counters::UNAVAILABLE) == 1).await;
+}
+
+#[tokio::test]
+async fn retained_messages_do_not_wait_for_the_session_store() {
+    let (cluster, mut device) = start(PATIENT).await;
+    cluster.members[1].to_inboxes.is_electing.store(true, Ordering::Relaxed);
+    cluster.skip(Duration::from_secs(30));
+    retain(&cluster, "kept").await;
+    assert_eq!(device.payload().await, "kept");
+    device.subscribe("t", QoS::AtLeastOnce).await;
+    assert_eq!(device.payload().await, "kept");
 }
