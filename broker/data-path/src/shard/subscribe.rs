@@ -20,6 +20,7 @@ use inbox_api::{InboxError, SessionVersion};
 use mqtt_auth::Subscribing;
 use mqtt_codec::ReasonCode;
 use mqtt_session::{Event, OpId, SubscribeEntry, SubscribeOutcome};
+use std::cell::RefCell;
 use std::collections::HashSet;
 use std::rc::Rc;
 use std::time::Instant;
@@ -335,22 +336,22 @@ impl Shard {
             self.node.routes.add(&tenant, routes)
         };
         self.report_over_quota(conn, Quota::TransientSubscriptions, &over_quota);
-        let (shard, must_catch_up) = (Rc::clone(self), self.must_catch_up(conn, self.node.clock.now()));
+        let shard = Rc::clone(self);
         self.spawn_for(me, async move {
             let mut cursors = Vec::with_capacity(added.len());
-            // Otherwise the retained messages would wait for this after SUBACK, and newer ones could overtake them.
-            let caught_up = async {
-                if must_catch_up {
-                    drop(tokio::time::timeout(shard.node.confirmation.timeout(), shard.catch_up()).await);
-                }
-            };
-            let (committed, is_updated, ()) = tokio::join!(committed, shard.update_retained(), caught_up);
+            let (committed, is_updated) = tokio::join!(committed, shard.update_retained());
             let is_committed = matches!(committed, Ok(Ok(())));
             if is_committed && !is_updated {
                 // The commit shows that there is a leader again.
                 shard.update_retained().await;
             }
             shard.until_open(me, streams, &mut outcomes, &mut why).await;
+            let is_stale =
+                |conn: Rc<RefCell<Conn>>| shard.must_catch_up(&mut conn.borrow_mut(), shard.node.clock.now());
+            if is_committed && shard.find(me).is_some_and(is_stale) {
+                // Otherwise the retained messages would wait for this after SUBACK, and newer ones could overtake them.
+                drop(tokio::time::timeout(shard.node.confirmation.timeout(), shard.catch_up()).await);
+            }
             turn.wait().await;
             for (index, filter, options, existed) in &added {
                 // The route of a subscription that existed before is committed already. But an earlier SUBSCRIBE that
