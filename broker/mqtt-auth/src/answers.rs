@@ -52,7 +52,8 @@ pub enum Action {
 pub struct Verdict {
     /// Whether the client may do what it wants.
     pub allow: bool,
-    /// Time for which the decision is valid; `None` for the default, a minute.
+    /// Time for which the decision is valid; `None` for the default, a minute. With zero, it is not cached: it applies
+    /// only to questions that arrived before the request began.
     pub valid_for: Option<Duration>,
 }
 
@@ -79,8 +80,8 @@ pub trait Ask: Send + Sync + 'static {
 
 /// Asks a service about each action of its clients, and keeps the answers.
 ///
-/// An answer is renewed before it ends, so clients rarely wait. While the service fails, its old answers are valid for
-/// ten minutes, and other actions are denied.
+/// An answer is renewed before it ends, so clients rarely wait. While the service fails, its cached answers are valid
+/// for ten minutes, and other actions are denied.
 pub struct Answers {
     service: Box<dyn Ask>,
     /// Two independent hashes tell questions apart. Clients can't guess them, and they take less memory than topics.
@@ -97,6 +98,8 @@ struct Known {
     ruling: Ruling,
     /// Time of the answer; `None` if the service has never answered this question.
     answered: Option<Instant>,
+    /// Whether the service allows the answer to be used for later questions.
+    is_cacheable: bool,
     ends: Instant,
     /// Time from which on the question is repeated when it comes up.
     renews: Instant,
@@ -145,8 +148,9 @@ impl Answers {
 
     /// Returns the valid answer to a question, and whether it has to be renewed by the caller.
     fn look(&self, question: Question) -> Option<(Ruling, bool)> {
-        let now = Instant::now();
         let mut all = self.known.lock();
+        // An uncacheable answer ends when it is stored, so it would seem valid at a time from before the lock.
+        let now = Instant::now();
         let known = all.get_mut(&question).filter(|known| now < known.ends)?;
         let is_due = known.answered.is_some() && now >= known.renews;
         if is_due {
@@ -179,12 +183,16 @@ impl Answers {
         let known = if let Ok(Ok(Verdict { allow, valid_for })) = answer {
             let valid_for = valid_for.unwrap_or(KEEP).min(KEEP_MAX);
             let ruling = if allow { Ruling::Allowed } else { Ruling::Denied };
-            Known { ruling, answered: Some(now), ends: now + valid_for, renews: now + valid_for * 3 / 4 }
+            let is_cacheable = !valid_for.is_zero();
+            Known { ruling, answered: Some(now), is_cacheable, ends: now + valid_for, renews: now + valid_for * 3 / 4 }
         } else {
-            let old = all.get(&question).copied();
+            let old = all.get(&question).copied().filter(|old| old.is_cacheable);
             match old.and_then(|old| Some((old, old.answered? + HOLD))) {
                 Some((old, ends)) if now < ends => Known { ends, renews: now + TRY_EVERY, ..old },
-                _ => Known { ruling: Ruling::Undecided, answered: None, ends: now + DENY, renews: now + DENY },
+                _ => {
+                    let ends = now + DENY;
+                    Known { ruling: Ruling::Undecided, answered: None, is_cacheable: false, ends, renews: ends }
+                }
             }
         };
         if all.len() >= KNOWN_MAX && !all.contains_key(&question) {
@@ -274,7 +282,8 @@ mod tests {
     #[test]
     fn a_full_list_keeps_half_of_its_answers_and_is_not_full_again_soon() {
         let now = Instant::now();
-        let known = |ends| Known { ruling: Ruling::Allowed, answered: Some(now), ends, renews: ends };
+        let known =
+            |ends| Known { ruling: Ruling::Allowed, answered: Some(now), is_cacheable: true, ends, renews: ends };
         let answer = |number: usize| ([number as u64; 2], known(if number < 9 { now } else { now + KEEP }));
         let mut all: HashMap<Question, Known> = (0..KNOWN_MAX).map(answer).collect();
         make_room(&mut all, now);
@@ -302,5 +311,46 @@ mod tests {
         service.fails.store(false, Ordering::Relaxed);
         tokio::time::sleep(DENY).await;
         assert!(answers.ask(&client("c"), &to("a")).await);
+    }
+
+    /// Returns the duration in milliseconds and the answer of the request with this index. `None` is a failure.
+    type Script = fn(usize) -> (u64, Option<Verdict>);
+
+    const ALLOW_ONCE: Option<Verdict> = Some(Verdict { allow: true, valid_for: Some(Duration::ZERO) });
+
+    struct Scripted {
+        asked: Arc<AtomicUsize>,
+        script: Script,
+    }
+
+    #[async_trait]
+    impl Ask for Scripted {
+        async fn ask(&self, _: &TenantId, _: Option<&UserName>, _: &Action) -> Result<Verdict, ProviderError> {
+            let (millis, verdict) = (self.script)(self.asked.fetch_add(1, Ordering::Relaxed));
+            tokio::time::sleep(Duration::from_millis(millis)).await;
+            verdict.ok_or_else(|| "no answer".into())
+        }
+    }
+
+    /// Returns the number of requests, and the answers of a service that follows a script.
+    fn scripted(script: Script) -> (Arc<AtomicUsize>, Arc<Answers>) {
+        let asked = Arc::new(AtomicUsize::new(0));
+        (Arc::clone(&asked), Arc::new(Answers::new(Scripted { asked, script })))
+    }
+
+    /// Asks the same question as all other callers after a delay, and returns the ruling and the wait for it. Times are
+    /// in milliseconds, and the wait is rounded to 100.
+    async fn ask_after(answers: &Answers, millis: u64) -> (Ruling, u128) {
+        tokio::time::sleep(Duration::from_millis(millis)).await;
+        let arrived = Instant::now();
+        let ruling = answers.decide(&client("c"), &to("a")).await;
+        (ruling, (arrived.elapsed().as_millis() + 50) / 100 * 100)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_uncacheable_answer_does_not_hold_while_the_service_fails() {
+        let (_, answers) = scripted(|request| (100, ALLOW_ONCE.filter(|_| request == 0)));
+        assert_eq!(ask_after(&answers, 0).await, (Ruling::Allowed, 100));
+        assert_eq!(ask_after(&answers, 0).await, (Ruling::Undecided, 100));
     }
 }
