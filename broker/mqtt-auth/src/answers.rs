@@ -8,11 +8,15 @@ use std::collections::HashMap;
 use std::fmt;
 use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
-use tokio::time::{Instant, timeout};
+use tokio::sync::OnceCell;
+use tokio::time::{Instant, timeout_at};
 
-/// Time limit for an answer of the service.
+/// Time limit for an answer of the service, from the arrival of the question.
 const DEADLINE: Duration = Duration::from_secs(5);
+/// Longest wait for the open request about an equal question, if its answer may be uncacheable.
+const PATIENCE: Duration = Duration::from_secs(1);
 /// Time for which an answer is used if the service does not give another one.
 const KEEP: Duration = Duration::from_secs(60);
 /// Maximum time for which an answer is used.
@@ -87,8 +91,10 @@ pub struct Answers {
     /// Two independent hashes tell questions apart. Clients can't guess them, and they take less memory than topics.
     hashers: [RandomState; 2],
     known: Mutex<HashMap<Question, Known>>,
-    /// Questions that are open now. Equal questions wait for the same answer.
-    open: Mutex<HashMap<Question, Arc<tokio::sync::Mutex<()>>>>,
+    /// Questions that are open now.
+    open: Mutex<HashMap<Question, Line>>,
+    /// Whether the service has ever given an uncacheable answer.
+    has_uncacheable: AtomicBool,
 }
 
 type Question = [u64; 2];
@@ -105,18 +111,47 @@ struct Known {
     renews: Instant,
 }
 
-/// Place in the line of those who ask the same question.
+/// Callers that ask the same question. They wait for the open request, whose answer may be cacheable, and otherwise
+/// share the next one.
+#[derive(Default)]
+struct Line {
+    callers: usize,
+    /// Locked during a request.
+    asking: Arc<tokio::sync::Mutex<()>>,
+    /// Result of the next request, which has not begun yet.
+    next: Arc<OnceCell<Ruling>>,
+}
+
+/// Place in a [`Line`].
 struct Turn<'a> {
     answers: &'a Answers,
     question: Question,
-    line: Arc<tokio::sync::Mutex<()>>,
+    asking: Arc<tokio::sync::Mutex<()>>,
+    ruling: Arc<OnceCell<Ruling>>,
+}
+
+impl<'a> Turn<'a> {
+    fn take(answers: &'a Answers, question: Question) -> Self {
+        let mut open = answers.open.lock();
+        let line = open.entry(question).or_default();
+        line.callers += 1;
+        Self { answers, question, asking: Arc::clone(&line.asking), ruling: Arc::clone(&line.next) }
+    }
+
+    /// Keeps later callers from sharing the request that begins now.
+    fn begin_request(&self) {
+        if let Some(line) = self.answers.open.lock().get_mut(&self.question) {
+            line.next = Arc::default();
+        }
+    }
 }
 
 impl Drop for Turn<'_> {
     fn drop(&mut self) {
         let mut open = self.answers.open.lock();
-        // The list and this turn have the last two references.
-        if Arc::strong_count(&self.line) <= 2 {
+        let Some(line) = open.get_mut(&self.question) else { return };
+        line.callers -= 1;
+        if line.callers == 0 {
             open.remove(&self.question);
         }
     }
@@ -126,7 +161,13 @@ impl Answers {
     /// Creates an empty list of answers.
     pub fn new(service: impl Ask) -> Self {
         let hashers = [RandomState::new(), RandomState::new()];
-        Self { service: Box::new(service), hashers, known: Mutex::default(), open: Mutex::default() }
+        Self {
+            service: Box::new(service),
+            hashers,
+            known: Mutex::default(),
+            open: Mutex::default(),
+            has_uncacheable: AtomicBool::new(false),
+        }
     }
 
     fn question(&self, client: &Principal, action: &Action) -> Question {
@@ -140,8 +181,9 @@ impl Answers {
         let (ruling, is_due) = self.look(question)?;
         if is_due {
             let (answers, client, action) = (Arc::clone(self), client.clone(), action.clone());
+            let deadline = Instant::now() + DEADLINE;
             base_task::isolated("permission request")
-                .spawn(async move { answers.ask_service(question, &client, &action).await });
+                .spawn(async move { answers.ask_service(question, &client, &action, deadline).await });
         }
         Some(ruling)
     }
@@ -167,23 +209,34 @@ impl Answers {
     /// Like [`Self::ask`], but tells a denial from a failure of the service.
     pub async fn decide(&self, client: &Principal, action: &Action) -> Ruling {
         let question = self.question(client, action);
-        let line = Arc::clone(self.open.lock().entry(question).or_default());
-        let turn = Turn { answers: self, question, line };
-        let _alone = turn.line.lock().await;
-        match self.look(question) {
-            Some((ruling, _)) => ruling,
-            None => self.ask_service(question, client, action).await,
+        if let Some((ruling, _)) = self.look(question) {
+            return ruling;
         }
+        let arrived = Instant::now();
+        let turn = Turn::take(self, question);
+        // The first caller asks for all that share the request. If it is dropped, the next one takes over.
+        let ruling = turn.ruling.get_or_init(|| async {
+            let patience = if self.has_uncacheable.load(Ordering::Relaxed) { PATIENCE } else { DEADLINE };
+            let _asking = timeout_at(arrived + patience, turn.asking.lock()).await;
+            turn.begin_request();
+            match self.look(question) {
+                Some((ruling, _)) => ruling,
+                None => self.ask_service(question, client, action, arrived + DEADLINE).await,
+            }
+        });
+        *ruling.await
     }
 
-    async fn ask_service(&self, question: Question, client: &Principal, action: &Action) -> Ruling {
-        let answer = timeout(DEADLINE, self.service.ask(&client.tenant, client.user.as_ref(), action)).await;
+    async fn ask_service(&self, question: Question, client: &Principal, action: &Action, deadline: Instant) -> Ruling {
+        let begun = Instant::now();
+        let answer = timeout_at(deadline, self.service.ask(&client.tenant, client.user.as_ref(), action)).await;
         let now = Instant::now();
         let mut all = self.known.lock();
         let known = if let Ok(Ok(Verdict { allow, valid_for })) = answer {
             let valid_for = valid_for.unwrap_or(KEEP).min(KEEP_MAX);
             let ruling = if allow { Ruling::Allowed } else { Ruling::Denied };
             let is_cacheable = !valid_for.is_zero();
+            self.has_uncacheable.fetch_or(!is_cacheable, Ordering::Relaxed);
             Known { ruling, answered: Some(now), is_cacheable, ends: now + valid_for, renews: now + valid_for * 3 / 4 }
         } else {
             let old = all.get(&question).copied().filter(|old| old.is_cacheable);
@@ -195,6 +248,10 @@ impl Answers {
                 }
             }
         };
+        // A slow request must not replace the answer of one that has overtaken it.
+        if all.get(&question).is_some_and(|old| old.answered > Some(begun)) {
+            return known.ruling;
+        }
         if all.len() >= KNOWN_MAX && !all.contains_key(&question) {
             make_room(&mut all, now);
         }
@@ -226,13 +283,13 @@ impl fmt::Debug for Answers {
 mod tests {
     use super::*;
     use base_types::ClientId;
-    use std::sync::atomic::{AtomicUsize, Ordering};
+    use std::sync::atomic::AtomicUsize;
 
     /// Service that allows the topic `a`. It counts the questions, and fails while `fails` is true.
     #[derive(Default)]
     struct Service {
         asked: AtomicUsize,
-        fails: std::sync::atomic::AtomicBool,
+        fails: AtomicBool,
     }
 
     #[async_trait]
@@ -317,6 +374,8 @@ mod tests {
     type Script = fn(usize) -> (u64, Option<Verdict>);
 
     const ALLOW_ONCE: Option<Verdict> = Some(Verdict { allow: true, valid_for: Some(Duration::ZERO) });
+    const DENY_ONCE: Option<Verdict> = Some(Verdict { allow: false, valid_for: Some(Duration::ZERO) });
+    const ALLOW: Option<Verdict> = Some(Verdict { allow: true, valid_for: None });
 
     struct Scripted {
         asked: Arc<AtomicUsize>,
@@ -352,5 +411,66 @@ mod tests {
         let (_, answers) = scripted(|request| (100, ALLOW_ONCE.filter(|_| request == 0)));
         assert_eq!(ask_after(&answers, 0).await, (Ruling::Allowed, 100));
         assert_eq!(ask_after(&answers, 0).await, (Ruling::Undecided, 100));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_fleet_shares_requests_whose_answers_are_uncacheable() {
+        let (asked, answers) = scripted(|_| (100, ALLOW_ONCE));
+        let devices = (0..200).map(|_| {
+            let answers = Arc::clone(&answers);
+            // A device that resumes its session asks twice.
+            tokio::spawn(async move { [ask_after(&answers, 0).await, ask_after(&answers, 0).await] })
+        });
+        for device in devices.collect::<Vec<_>>() {
+            let rulings = device.await.unwrap();
+            assert!(rulings.iter().all(|&(ruling, wait)| ruling == Ruling::Allowed && wait <= 200), "{rulings:?}");
+        }
+        assert!(asked.load(Ordering::Relaxed) <= 5, "{asked:?}");
+        assert!(answers.open.lock().is_empty());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_uncacheable_answer_applies_only_to_questions_from_before_its_request() {
+        let (_, answers) = scripted(|request| (300, if request == 1 { DENY_ONCE } else { ALLOW_ONCE }));
+        let ask = |millis| ask_after(&answers, millis);
+        assert_eq!(
+            tokio::join!(ask(0), ask(100), ask(200), ask(400)),
+            ((Ruling::Allowed, 300), (Ruling::Denied, 500), (Ruling::Denied, 400), (Ruling::Allowed, 500))
+        );
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_deadline_includes_the_wait_for_an_equal_question() {
+        let (_, answers) = scripted(|_| (4000, ALLOW_ONCE));
+        let both = tokio::join!(ask_after(&answers, 0), ask_after(&answers, 100));
+        assert_eq!(both, ((Ruling::Allowed, 4000), (Ruling::Undecided, 5000)));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_request_that_hangs_denies_no_later_question() {
+        let (_, answers) = scripted(|request| (if request == 1 { 60_000 } else { 100 }, ALLOW_ONCE));
+        let ask = |millis| ask_after(&answers, millis);
+        assert_eq!(ask(0).await, (Ruling::Allowed, 100));
+        assert_eq!(
+            tokio::join!(ask(0), ask(100), ask(5100)),
+            ((Ruling::Undecided, 5000), (Ruling::Allowed, 1100), (Ruling::Allowed, 100))
+        );
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_slow_service_with_cacheable_answers_is_asked_once() {
+        let (asked, answers) = scripted(|_| (3000, ALLOW));
+        let both = tokio::join!(ask_after(&answers, 0), ask_after(&answers, 100));
+        assert_eq!((both, asked.load(Ordering::Relaxed)), (((Ruling::Allowed, 3000), (Ruling::Allowed, 2900)), 1));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn another_caller_takes_over_a_shared_request_that_is_dropped() {
+        let (_, answers) = scripted(|_| (300, ALLOW_ONCE));
+        let ask = |millis| ask_after(&answers, millis);
+        let (_, dropped, last) =
+            tokio::join!(ask(0), tokio::time::timeout(Duration::from_millis(400), ask(100)), ask(200));
+        assert_eq!((dropped.ok(), last), (None, (Ruling::Allowed, 500)));
+        assert!(answers.open.lock().is_empty());
     }
 }
