@@ -37,6 +37,9 @@ pub enum Event {
     /// The broker has confirmed its access rules, and has applied them with [`crate::Session::remove_denied`]. Ends the
     /// wait of [`crate::Session::await_confirmation`].
     RulesConfirmed,
+    /// The broker has removed the QoS 2 messages with these sequence numbers from the client's stored session. An
+    /// earlier connection may have sent them, so the session frees their packet identifiers with PUBREL.
+    Abandoned(Vec<u64>),
     /// Result of [`crate::Action::Fetch`]: messages from the client's stored session. An empty list means that no
     /// further messages are queued at present.
     Fetched(Vec<Entry>),

@@ -211,6 +211,10 @@ impl Session {
                 self.rules_confirmed(wall, out);
                 Ok(())
             }
+            Event::Abandoned(seqs) => {
+                self.abandoned(&seqs, out);
+                Ok(())
+            }
             Event::Fetched(entries) => {
                 self.fetched(wall, entries, out);
                 Ok(())

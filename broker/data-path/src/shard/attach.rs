@@ -388,7 +388,7 @@ impl Shard {
         // now does not keep the client from connecting.
         drop(tokio::time::timeout(TAKEOVER_WAIT, self.node.inbox.wills_are_out(&id)).await);
         let review = match reviewed.filter(|_| !attached.subscriptions.is_empty()) {
-            Some(client) => Box::pin(self.review_stored(&client, &id, &mut attached)).await,
+            Some(client) => Box::pin(self.review_stored(me, &client, &id, &mut attached)).await,
             None => Review::Passed,
         };
         Ok(Opened { attached, review })
@@ -513,7 +513,7 @@ impl Shard {
             self.give_back(id, result);
             return Vec::new();
         }
-        let mut end = None;
+        let mut end = Vec::new();
         let event = match result {
             Ok(Opened { mut attached, review }) => {
                 if let Some(version) = attached.version {
@@ -525,8 +525,7 @@ impl Shard {
                         conn.rare().passing_on = Some(Box::new(PassingOn::inherit(attached.leaving.clone())));
                     }
                     // Another connection may have taken over the session already, before this one could be notified.
-                    end = (!self.node.inbox.owns(&id, version)).then(taken_over);
-                    end = end.or_else(|| conn.end_after(review));
+                    end = if self.node.inbox.owns(&id, version) { conn.end_after(review) } else { vec![taken_over()] };
                     let filters = attached.subscriptions.iter().map(|(filter, _)| filter.to_text().into_boxed_str());
                     conn.subscriptions.filters = filters.collect();
                     attached.subscriptions.iter().for_each(|(filter, options)| conn.remember_options(filter, *options));

@@ -10,7 +10,7 @@ use crate::records::counters;
 use crate::records::refusals::Reason;
 use base_types::{ClientKey, QoS, SubscriptionFilter, SubscriptionOptions, TopicName};
 use dist_worker::api::Route;
-use inbox_api::{Attached, Commit, Giver, InboxError, SessionVersion, WillFate};
+use inbox_api::{Attached, Commit, Entry, Giver, InboxError, PACKET_IDS, SessionVersion, WillFate};
 use mqtt_auth::{Principal, Ruling};
 use mqtt_codec::ReasonCode;
 use mqtt_session::{Event, SubscribeEntry};
@@ -30,13 +30,15 @@ const PAGE: usize = 256;
 const PAGE_BYTES: usize = 256 * 1024;
 
 /// Outcome of the review of a persistent session that a client resumes.
-#[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Review {
     /// All subscriptions are authorized.
     Passed,
     /// A subscription is denied. The client must be disconnected, also if the store has failed to remove the
     /// subscription: its next connection tries again.
-    Withdrawn,
+    Withdrawn {
+        /// Numbers of the removed QoS 2 messages whose packet ids the client may hold.
+        abandoned: Vec<u64>,
+    },
     /// The service has failed for a subscription that [`Shard::has_undecided_subscription`] missed. The takeover has
     /// cancelled the earlier will, so the client must be accepted with its new will, and then disconnected.
     Undecided,
@@ -97,14 +99,14 @@ impl Conn {
         Event::Disconnect { reason: ReasonCode::NotAuthorized, will: WillFate::Discard }
     }
 
-    /// Returns the event that disconnects a client right after CONNACK, unless its session has passed the review.
-    pub(super) fn end_after(&mut self, review: Review) -> Option<Event> {
+    /// Returns the events that disconnect a client right after CONNACK, unless its session has passed the review.
+    pub(super) fn end_after(&mut self, review: Review) -> Vec<Event> {
         match review {
-            Review::Passed => None,
-            Review::Withdrawn => Some(self.subscription_is_withdrawn()),
+            Review::Passed => Vec::new(),
+            Review::Withdrawn { abandoned } => vec![Event::Abandoned(abandoned), self.subscription_is_withdrawn()],
             Review::Undecided => {
                 self.report.refusal = Some(Reason::SubscriptionUndecided);
-                Some(Event::Disconnect { reason: ReasonCode::ServerBusy, will: WillFate::Publish })
+                vec![Event::Disconnect { reason: ReasonCode::ServerBusy, will: WillFate::Publish }]
             }
         }
     }
@@ -220,8 +222,14 @@ impl Shard {
     }
 
     /// Reviews a persistent session before CONNACK, because a device may leave again before the service responds.
-    /// Removes the denied subscriptions with their unsent messages.
-    pub(super) async fn review_stored(&self, client: &Principal, id: &ClientKey, session: &mut Attached) -> Review {
+    /// Removes the denied subscriptions with their queued messages.
+    pub(super) async fn review_stored(
+        &self,
+        me: SessionRef,
+        client: &Principal,
+        id: &ClientKey,
+        session: &mut Attached,
+    ) -> Review {
         let Some(version) = session.version else { return Review::Passed };
         let entry =
             |(filter, options): &(SubscriptionFilter, _)| SubscribeEntry { filter: filter.clone(), options: *options };
@@ -232,13 +240,14 @@ impl Shard {
             // Stale rules must not remove a subscription.
             if self.node.confirm_routes().await.is_err() || !self.node.refresh_access() {
                 (session.subscriptions, session.retained_due) = Default::default();
-                return Review::Withdrawn;
+                return Review::Withdrawn { abandoned: Vec::new() };
             }
             permissions = self.node.access.permissions(client);
         }
-        let (mut denied, mut kept) = (Vec::new(), Vec::new());
+        let (mut denied, mut kept, mut denies_qos_2) = (Vec::new(), Vec::new(), false);
         for (index, SubscribeEntry { filter, options }) in entries.into_iter().enumerate() {
             let is_denied = rulings.get(index) == Some(&Ruling::Denied) || permissions.revokes(&filter, options.qos);
+            denies_qos_2 |= is_denied && options.qos == QoS::ExactlyOnce;
             if is_denied { &mut denied } else { &mut kept }.push(filter);
         }
         if denied.is_empty() && !rulings.contains(&Ruling::Undecided) {
@@ -249,12 +258,24 @@ impl Shard {
         if denied.is_empty() {
             return Review::Undecided;
         }
+        let mut abandoned = Vec::new();
+        // Only a client that is still there can free packet ids, so the removal waits for its next connection.
+        if denies_qos_2 && session.first_seq < session.sent_upto && self.has_left(me).await {
+            return Review::Withdrawn { abandoned };
+        }
         denied.iter().for_each(|filter| self.count_withdrawn(id, &filter.to_text()));
-        let withdrawal = Withdrawal { shard: self, id, version, denied, kept };
-        if let Err(error) = withdrawal.perform(session.sent_upto.max(session.first_seq)).await {
+        let withdrawal = Withdrawal { shard: self, id, version, session, denied, kept };
+        if let Err(error) = withdrawal.perform(&mut abandoned).await {
             debug!(client = %id.client, %error, "the denied subscriptions of this client could not be removed yet");
         }
-        Review::Withdrawn
+        Review::Withdrawn { abandoned }
+    }
+
+    /// Returns whether a client has closed its connection while it waited for CONNACK.
+    async fn has_left(&self, me: SessionRef) -> bool {
+        // `take_session` still borrows the connection if nothing has had to wait so far.
+        tokio::task::yield_now().await;
+        self.find(me).is_none_or(|conn| !conn.borrow().is_open() || conn.borrow().is_closed_by_client())
     }
 }
 
@@ -263,30 +284,39 @@ struct Withdrawal<'a> {
     shard: &'a Shard,
     id: &'a ClientKey,
     version: SessionVersion,
+    session: &'a Attached,
     denied: Vec<SubscriptionFilter>,
     kept: Vec<SubscriptionFilter>,
 }
 
 impl Withdrawal<'_> {
-    /// Removes the subscriptions, and their messages from the number `unsent` on.
-    async fn perform(&self, unsent: u64) -> Result<(), InboxError> {
+    /// Removes the subscriptions, and their messages. Adds to `abandoned` as [`Self::drop_messages`] does.
+    async fn perform(&self, abandoned: &mut Vec<u64>) -> Result<(), InboxError> {
         let Self { shard: Shard { node, .. }, id, version, denied, .. } = self;
         let route = |filter: &SubscriptionFilter| {
             Route::to_inbox((*id).clone(), (*version).into(), filter.clone(), SubscriptionOptions::default())
         };
         let removed = node.dist.remove(denied.iter().map(route).collect()).await;
         removed.map_err(|error| InboxError::Unavailable { cause: error.to_string() })?;
-        self.drop_messages(unsent).await?;
+        self.drop_messages(abandoned).await?;
         // The subscriptions go last, so that the next review finds them if a step has failed.
         node.inbox.unsubscribe(id, *version, denied.clone()).await.map(drop)
     }
 
-    /// Removes the queued messages from the number `from` on that only denied subscriptions match. Another member gets
-    /// those of a shared subscription.
-    async fn drop_messages(&self, mut from: u64) -> Result<(), InboxError> {
-        let Self { shard, id, version, denied, kept } = self;
+    /// Removes the queued messages that only denied subscriptions match. That includes those below `sent_upto`, which
+    /// may never have been sent. Another member gets those of a shared subscription. Adds a message to `abandoned` once
+    /// its removal is committed, if the client may hold its packet id.
+    async fn drop_messages(&self, abandoned: &mut Vec<u64>) -> Result<(), InboxError> {
+        let Self { shard, id, version, session, denied, kept } = self;
         let node = &shard.node;
         let member = Member::new((*id).clone(), Giver::Connected(*version), Filters::new(denied.iter().cloned()));
+        // A connection has not sent a message that it has begun to pass on.
+        let sent_upto =
+            |entry: &Entry| if session.leaving.binary_search(&entry.seq).is_ok() { 0 } else { session.sent_upto };
+        // From this number on, packet ids repeat those of earlier messages, which may stay in the queue.
+        let repeats = session.first_seq + PACKET_IDS;
+        let may_be_held = |entry: &Entry| entry.qos == QoS::ExactlyOnce && entry.seq < sent_upto(entry).min(repeats);
+        let mut from = session.first_seq;
         loop {
             let mut entries = node.inbox.fetch(id, *version, from, PAGE, PAGE_BYTES).await?;
             let Some(last) = entries.last() else { return Ok(()) };
@@ -294,9 +324,11 @@ impl Withdrawal<'_> {
             entries
                 .retain(|entry| any_matches(denied, &entry.message.topic) && !any_matches(kept, &entry.message.topic));
             let (passings, lost): (Vec<_>, Vec<u64>) =
-                entries.iter().map(|entry| member.pass_on(node, entry, 0)).unzip();
+                entries.iter().map(|entry| member.pass_on(node, entry, sent_upto(entry))).unzip();
             let settled = Passing::settle_all(node, passings).await;
             node.inbox.commit(id, *version, Commit { done: settled.done, ..Commit::default() }).await?;
+            // These messages go to no other member, so none of them has failed.
+            abandoned.extend(entries.iter().filter(|entry| may_be_held(entry)).map(|entry| entry.seq));
             shard.count_dropped(counters::NOT_AUTHORIZED, settled.lost + lost.iter().sum::<u64>());
             settled.result?;
             tokio::task::coop::consume_budget().await;
@@ -318,6 +350,7 @@ mod tests {
     use crate::testing::{Cluster, Device, Fate, clean, persistent, publish, until};
     use async_trait::async_trait;
     use base_types::{ClientId, ClientKey, QoS, TenantId};
+    use inbox_api::{Detach, WillFate};
     use mqtt_auth::{
         Access, AccessConfig, Action, Answer, Answers, Ask, ClusterRules, ConnectInfo, Grant, Provider, ProviderError,
         Rights, UserName, Verdict,
@@ -436,6 +469,83 @@ mod tests {
         assert_eq!(device.next_message().await, None);
         policy.denies.store(false, Ordering::Relaxed);
         assert_eq!(cluster.connect(0, persistent(Version::V5, "other")).await.payload().await, "secret");
+    }
+
+    /// Leaves a session as the crash of its node does. Its queue has three messages on `secret`, and one on `open`.
+    /// Only the first was sent, but the second is below `sent_upto` too.
+    async fn queue_and_crash(cluster: &Cluster, filter: &'static str, qos: QoS) {
+        let (node, id) = (&cluster.members[0].node, key("device"));
+        let mut connect = persistent(Version::V5, "device");
+        connect.properties.receive_maximum = Some(std::num::NonZeroU16::MIN);
+        let mut device = cluster.connect(0, connect).await;
+        device.subscribe_all([filter, "open"], qos).await;
+        let mut publisher = cluster.connect(0, clean(Version::V5, "publisher")).await;
+        let messages = [("secret", "sent"), ("secret", "reserved"), ("secret", "unsent"), ("open", "open")];
+        for ((topic, payload), packet_id) in messages.into_iter().zip(1..) {
+            publisher.publish(publish(topic, payload, qos, packet_id)).await;
+        }
+        assert_eq!(device.unacknowledged().await.payload, "sent");
+        // The connection can't lower `sent_upto` after this.
+        let version = node.inbox.ownership(&id).unwrap().version;
+        let detach = Detach { inbox: id.clone(), version, expiry_secs: None, will: WillFate::Discard };
+        node.inbox.detach(detach).await.unwrap();
+        drop(device);
+        until("the connection has ended", || node.registry.find(&id).is_none()).await;
+        assert_eq!(node.inbox.view(&id, 0, 0).unwrap().unwrap().sent_upto, 3);
+    }
+
+    /// Resumes a session with a denied subscription, and returns the packet ids of the PUBRELs before the DISCONNECT.
+    async fn resume_denied(cluster: &Cluster) -> Vec<u16> {
+        let (mut device, mut freed) = (cluster.connect(0, persistent(Version::V5, "device")).await, Vec::new());
+        loop {
+            match device.read().await {
+                Some(Packet::PubRel(release)) => freed.push(release.packet_id.get()),
+                Some(Packet::Disconnect(end)) if end.reason_code == ReasonCode::NotAuthorized => return freed,
+                other => panic!("expected PUBREL or DISCONNECT, got {other:?}"),
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn a_subscription_that_is_withdrawn_after_a_crash_leaves_no_message_and_no_packet_id() {
+        for (qos, freed) in [(QoS::AtLeastOnce, vec![]), (QoS::ExactlyOnce, vec![1, 2])] {
+            let (cluster, policy) = start().await;
+            queue_and_crash(&cluster, "secret", qos).await;
+            policy.denies.store(true, Ordering::Relaxed);
+            assert_eq!(resume_denied(&cluster).await, freed);
+            assert_eq!(cluster.members[0].node.metrics.node().dropped.get(counters::NOT_AUTHORIZED), 3);
+            assert_eq!(cluster.connect(0, persistent(Version::V5, "device")).await.payload().await, "open");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_withdrawn_member_passes_on_no_qos_2_message_that_it_may_have_received() {
+        for (qos, first, dropped) in [(QoS::AtLeastOnce, "sent", 0), (QoS::ExactlyOnce, "unsent", 2)] {
+            let (cluster, policy) = start().await;
+            queue_and_crash(&cluster, "$share/group/secret", qos).await;
+            subscribe_and_leave(&cluster, "other", &["$share/group/secret"]).await;
+            policy.denies.store(true, Ordering::Relaxed);
+            resume_denied(&cluster).await;
+            assert_eq!(cluster.members[0].node.metrics.node().dropped.get(counters::NOT_AUTHORIZED), dropped);
+            policy.denies.store(false, Ordering::Relaxed);
+            assert_eq!(cluster.connect(0, persistent(Version::V5, "other")).await.payload().await, first);
+        }
+    }
+
+    #[tokio::test]
+    async fn a_device_that_leaves_during_the_review_frees_its_packet_ids_on_its_next_connection() {
+        let (cluster, policy) = start().await;
+        let member = &cluster.members[0];
+        queue_and_crash(&cluster, "secret", QoS::ExactlyOnce).await;
+        policy.denies.store(true, Ordering::Relaxed);
+        policy.is_slow.store(true, Ordering::Relaxed);
+        member.to_inboxes.doom("device", Fate::Late);
+        let device = Device::begin(member.at, persistent(Version::V5, "device")).await;
+        until("the client waits for its session", || member.to_inboxes.has_come()).await;
+        drop(device);
+        member.to_inboxes.release().await;
+        until("the session is released", || member.node.inbox.holder(&key("device")).is_none()).await;
+        assert_eq!(resume_denied(&cluster).await, [1, 2]);
     }
 
     #[tokio::test]

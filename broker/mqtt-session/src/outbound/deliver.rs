@@ -87,6 +87,14 @@ impl Session {
         }
     }
 
+    pub(crate) fn abandoned(&self, seqs: &[u64], out: &mut Vec<Action>) {
+        if self.is_connected() {
+            for &seq in seqs {
+                out.push(Action::Send(Packet::PubRel(Ack::new(packet_id_of(seq), ReasonCode::Success))));
+            }
+        }
+    }
+
     pub(crate) fn fetched(&mut self, wall: WallMs, entries: Vec<Entry>, out: &mut Vec<Action>) {
         if let (Phase::Connected, Some(inbox)) = (&self.phase, &mut self.inbox) {
             inbox.puller.fetched(entries);
