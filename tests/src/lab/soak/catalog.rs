@@ -168,7 +168,12 @@ pub(super) static KINDS: &[Kind] = &[
             ("writes", &["nothing", "retained", "in-flight", "awaiting-service"]),
         ],
     ),
-    action("deny-subscription", Access, revocations::deny_subscription, &[("by", &["rules", "service"])]),
+    action(
+        "deny-subscription",
+        Access,
+        revocations::deny_subscription,
+        &[("by", &["rules", "service", "rules-after-crash"])],
+    ),
     action("deny-will", Access, revocations::deny_will, &[]),
     action("remove-worker", Access, revocations::remove_worker, &[]),
     action(

@@ -250,8 +250,17 @@ pub(super) fn deny_subscription(site: &mut Site<'_>) -> io::Result<()> {
         add_user(site, &tenant)?;
         let mut offline = connect(site, mqtt, &tenant, Connect::persistent(Level::V5, "offline"))?;
         subscribe(&mut offline, "secret")?;
-        offline.disconnect()?;
+        if site.step.is("by", "rules-after-crash") {
+            // With its first message, a connection reserves the numbers of the next ones as possibly sent.
+            publish(site, &tenant, ALLOWED)?;
+            let _connected = site.beside_clients(TIMEOUT, move || offline.message().map(|_| offline))??;
+            site.strike(FaultKind::Kill, node, site.tolerable(TIMEOUT))?;
+        } else {
+            offline.disconnect()?;
+        }
         publish(site, &tenant, "queued for a denied subscription")?;
+        site.end_fault()?;
+        site.until_healthy()?;
         let mut online = connect(site, mqtt, &tenant, Connect::clean(Level::V5, "online"))?;
         subscribe(&mut online, "secret")?;
         let deny = json!([{"permission": "deny", "action": "subscribe", "topic": "secret", "qos": [1, 2]}]);
@@ -261,7 +270,11 @@ pub(super) fn deny_subscription(site: &mut Site<'_>) -> io::Result<()> {
         let name = format!("{tenant}/offline");
         let resume = Connect { login: Some((&name, PASSWORD)), ..Connect::persistent(Level::V5, "offline") };
         require_nothing(site, read(Client::connect(mqtt, &resume)?), "a resumed session with a denied subscription")?;
-        site.insist(&["tenant", "delete", &tenant, "--yes"])
+        // This connection stays open until its tenant is deleted.
+        let reader = read(Client::connect(mqtt, &resume)?);
+        site.pass(Duration::from_secs(1))?;
+        site.insist(&["tenant", "delete", &tenant, "--yes"])?;
+        require_nothing(site, reader, "a session that has lost its subscription")
     })
 }
 
