@@ -149,6 +149,8 @@ pub enum DropReason {
     TopicInvalid,
     /// The access rules deny a QoS 2 message whose exchange an earlier connection may have begun.
     NotAuthorized,
+    /// An earlier connection may have sent this queued QoS 0 message, and ended without recording whether it did.
+    MaybeSent,
 }
 
 /// Request to the authentication provider.

@@ -170,6 +170,7 @@ pub(crate) fn drop_cause(reason: DropReason) -> &'static str {
         DropReason::SessionEnded => SESSION_ENDED,
         DropReason::TopicInvalid => TOPIC_INVALID,
         DropReason::NotAuthorized => NOT_AUTHORIZED,
+        DropReason::MaybeSent => NODE_AWAY,
     }
 }
 

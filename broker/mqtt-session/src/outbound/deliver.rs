@@ -178,8 +178,11 @@ impl Session {
             }
             if qos == QoS::AtMostOnce {
                 // A QoS 0 message is in the stored queue only to keep its place behind other messages, and is never
-                // acknowledged. If an earlier connection may have sent it, it is not sent again.
-                if !dup {
+                // acknowledged. If an earlier connection may have sent it, it is not sent again. It may also never
+                // have been sent, so it counts as dropped.
+                if dup {
+                    out.push(Action::Dropped { cause: DropReason::MaybeSent, count: 1 });
+                } else {
                     self.sender.send(delivery, None, false, out);
                 }
                 self.window.pass(seq + 1);

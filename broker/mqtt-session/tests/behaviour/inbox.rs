@@ -426,6 +426,14 @@ fn a_session_whose_state_can_not_be_stored_ends() {
 }
 
 #[test]
+fn a_queued_qos_0_message_that_may_have_been_sent_counts_as_dropped() {
+    let mut rig = Rig::persistent(Version::V5, Attached { sent_upto: 2, ..fresh_inbox() });
+    let out = rig.event(Event::Fetched(vec![entry(1, QoS::AtMostOnce)]));
+    assert!(delivered(&out).is_empty());
+    assert!(matches!(out[..], [Action::Dropped { cause: DropReason::MaybeSent, count: 1 }, ..]), "{out:?}");
+}
+
+#[test]
 fn live_qos_0_passes_a_session_with_an_inbox() {
     let mut rig = ready();
     let out = rig.event(Event::Deliver(delivery(QoS::AtMostOnce, "live")));
