@@ -52,7 +52,7 @@ pub struct View {
     followers: Mutex<Followers>,
 }
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 struct Layers {
     /// Latest position of a replica that was known to be up to date.
     trusted: Option<Position>,
@@ -103,6 +103,19 @@ impl View {
         self.read_base(&self.layers.read_recursive(), |base| with(Tables(base)))
     }
 
+    /// Reads the rows of one moment, with or without the pending changes. Updates don't wait for `with`, so it may take
+    /// long.
+    ///
+    /// # Errors
+    /// Fails like [`Self::read`].
+    pub fn snapshot<T>(&self, with_pending: bool, with: impl FnOnce(Tables<'_>) -> T) -> Result<T, Unavailable> {
+        let mut layers = self.layers.read_recursive().clone();
+        if !with_pending {
+            layers.pending = Writes::default();
+        }
+        self.read_base(&layers, |base| Ok(with(Tables(&Layer::new(base, &layers.pending)))))
+    }
+
     /// Returns the position of the replica, or `None` if it is missing or its tables are not imported yet.
     #[must_use]
     pub fn head(&self) -> Option<Head> {
@@ -118,6 +131,12 @@ impl View {
             Scope::Tenant(table, tenant) => Box::new(cache.range(Key::new(*table, tenant, "")..)),
         };
         rows.take_while(|(key, _)| scope.contains(key)).map(|(key, row)| (key.clone(), row.clone())).collect()
+    }
+
+    /// Like [`Self::cached`], for all tables at one moment.
+    #[must_use]
+    pub fn all_cached(&self) -> BTreeMap<Key, Row> {
+        self.cache.read().clone()
     }
 
     /// Returns one of the rows of [`Self::cached`].

@@ -308,6 +308,18 @@ async fn a_node_that_joins_another_cluster_brings_no_rows_and_no_pending_changes
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_snapshot_neither_delays_nor_shows_a_change_of_the_interim_rows() {
+    let cluster = Cluster::unimported();
+    let view = cluster.stores[0].view();
+    view.set_interim(&[(ann(), Some(row("old")))]);
+    let found = view.snapshot(false, |tables| {
+        view.set_interim(&[(ann(), Some(row("new")))]);
+        tables.get(&ann()).unwrap()
+    });
+    assert_eq!(found.unwrap(), Some(row("old")));
+}
+
+#[tokio::test(start_paused = true)]
 async fn an_import_that_is_interrupted_at_any_step_leaves_nothing_behind() {
     let large = row(&"x".repeat(40 << 10));
     let users =
