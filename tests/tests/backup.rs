@@ -5,7 +5,9 @@ use hermod_tests::lab::{Cluster, ClusterSetup, Net};
 use hermod_tests::released::{self, KINDS};
 use hermod_tests::wire::{self, AckKind, Connect, Incoming, Level};
 use hermod_tests::{Client, Message, Node, NodeSetup, free_port, wait_until};
+use mqtt_auth::{HashCost, hash_password};
 use rustix::process::Signal;
+use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -602,6 +604,45 @@ fn the_deletion_of_a_tenant_stops_its_restore_until_that_is_repeated() -> io::Re
         let (status, why) = ask(&put, &all)?;
         assert!(status == 409 && why.contains("was deleted during the restore"), "{status}: {why}");
         assert_eq!(has_data()?, [false; 2]);
+    }
+    Ok(())
+}
+
+#[test]
+fn a_slow_backup_has_nothing_but_the_earlier_tenant_if_a_name_is_reused_meanwhile() -> io::Result<()> {
+    let node =
+        Node::start(NodeSetup { top: "auth: { providers: [clusterUsers] }\n".to_owned(), ..NodeSetup::default() })?;
+    let hash = hash_password(b"password", HashCost::minimal()).map_err(io::Error::other)?;
+    let import = |tenant: &str, users: serde_json::Value| -> io::Result<()> {
+        let (status, why) = node.ask(&format!("POST /api/v1/users/import?tenant={tenant}"), &[], &users.to_string())?;
+        assert_eq!(status, 200, "{why}");
+        Ok(())
+    };
+    let fill = |bearer: &str| {
+        import("zeta", json!([{ "name": format!("{bearer}-user"), "passwordHash": hash }]))?;
+        run(&node, &["token", "add", &format!("{bearer}-token"), "--role", "view", "--tenant", "zeta"])?;
+        run(&node, &["stream", "create", &format!("{bearer}-stream"), "t", "--max-size", "1MB", "--tenant", "zeta"])
+    };
+    // These users come first, and exceed the buffers between the node and the reader.
+    let acl = json!({ "pub": ["x".repeat(8000)] });
+    for numbers in [0..600, 600..1200] {
+        let users = numbers.map(|number| json!({ "name": format!("user-{number}"), "passwordHash": hash, "acl": acl }));
+        import("alpha", users.collect())?;
+    }
+    fill("earlier")?;
+
+    let mut slow = node.command(&["backup", "create", "-"])?.stdout(Stdio::piped()).spawn()?;
+    let (mut output, mut backup) = (slow.stdout.take().unwrap(), Vec::new());
+    output.read_exact(&mut [0])?;
+    run(&node, &["tenant", "delete", "zeta", "--yes"])?;
+    run(&node, &["tenant", "set", "zeta", "Enabled=true"])?;
+    fill("later")?;
+    output.read_to_end(&mut backup)?;
+    assert!(slow.wait()?.success());
+    let backup = String::from_utf8_lossy(&backup);
+    for kind in ["user", "token", "stream"] {
+        let found = ["earlier", "later"].map(|bearer| backup.contains(&format!("{bearer}-{kind}")));
+        assert_eq!(found, [true, false], "{kind}");
     }
     Ok(())
 }

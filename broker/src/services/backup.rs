@@ -13,6 +13,8 @@
 //!    one. The retained messages are read after the sessions, when all nodes have committed the retained part of each
 //!    message that is in a queue. Messages that were retained in between are added to the queues that lack them
 //!    ([`Late`]).
+//! 4. A tenant's users and its data belong to the same bearer of its name. The settings are read last, from a snapshot
+//!    too, and the backup starts over if a tenant was deleted or reused since its [`Start`].
 //!
 //! These rules need a quorum in every range. Without one, [`survivors`] saves what is left.
 
@@ -32,8 +34,8 @@ mod survivors;
 use crate::cluster::{Membership, SharedSettings};
 use crate::services::Parts;
 use crate::services::errors::not_agreed;
+use crate::services::peers;
 use crate::services::streams::StreamService;
-use crate::services::{deleted_data, peers};
 use backup_file::{Head, Record, Writer};
 use base_kv::Host;
 use base_kv_api::{KvError, Visit};
@@ -56,7 +58,7 @@ use pace::Pace;
 pub(super) use restore::waiting_bridges;
 use retain_store::RetainedSnapshot;
 use serde_json::json;
-use settings::Settings;
+use settings::{Settings, Start};
 use sieve::Sieve;
 use std::io::{self, Write};
 use std::sync::Arc;
@@ -293,17 +295,20 @@ impl Source {
     ) -> Result<bool, KvError> {
         let (node, mut is_written) = (&self.node, false);
         let commit = || self.runtime.block_on(commit_everywhere(node, self.membership.as_ref())).map_err(failed);
+        let catch_up = || match self.runtime.block_on(self.store.catch_up()) {
+            true => Ok(()),
+            false => Err(failed("the route store, which has the users and tokens, has no quorum")),
+        };
         let id = random_number().map_err(failed)?;
+        let start = Start::now(self.store.view(), false);
         let mut streams = self.stream_names();
         node.retain.snapshot(&mut |before| {
             let at_millis = node.clock.wall().0;
             let (_, unconfirmed) = commit()?;
-            if !self.runtime.block_on(self.store.catch_up()) {
-                return Err(failed("the route store, which has the users and tokens, has no quorum"));
-            }
+            catch_up()?;
             self.runtime.block_on(node.inbox.linearize()).map_err(failed)?;
             let mut sieve = Sieve {
-                deletions: deleted_data::records(self.store.view()),
+                deletions: start.deleted_data(),
                 groups: node.inbox.lineages(),
                 streams: std::mem::take(&mut streams),
                 may_lag: false,
@@ -326,14 +331,16 @@ impl Source {
                 commit()?;
                 self.runtime.block_on(node.retain.fresh()).map_err(failed)?;
                 node.retain.snapshot(&mut |retained| {
-                    let Some(late) = Late::find(before, retained)? else { return Ok(()) };
-                    let settings = self.settings()?;
-                    is_written = true;
-                    begin.take().into_iter().for_each(|begin| _ = begin.send(()));
-                    let head = settings.describe(self.head(id.clone(), at_millis, unconfirmed.clone()));
-                    let mut writer = self.begin_file(parts, &head, sessions, &elsewhere)?;
-                    self.write(&mut writer, &settings, retained, sessions, &elsewhere, (late, &mut sieve))?;
-                    writer.finish().map(drop).map_err(failed)
+                    catch_up()?;
+                    self.with_settings(&start, |settings| {
+                        let Some(late) = Late::find(before, retained)? else { return Ok(()) };
+                        is_written = true;
+                        begin.take().into_iter().for_each(|begin| _ = begin.send(()));
+                        let head = settings.describe(self.head(id.clone(), at_millis, unconfirmed.clone()));
+                        let mut writer = self.begin_file(parts, &head, sessions, &elsewhere)?;
+                        self.write(&mut writer, &settings, retained, sessions, &elsewhere, (late, &mut sieve))?;
+                        writer.finish().map(drop).map_err(failed)
+                    })
                 })
             })
         })?;
@@ -366,9 +373,15 @@ impl Source {
         }
     }
 
-    fn settings(&self) -> Result<Settings<'_>, KvError> {
-        let all = Settings::read(self.store.view(), self.membership.as_deref(), self.without_quorum).map_err(failed)?;
-        Ok(if self.may_extend { all } else { all.into_format_1() })
+    /// Like [`Start::with_settings`], with only the settings that the receiver can read.
+    fn with_settings(
+        &self,
+        start: &Start<'_>,
+        with: impl FnOnce(Settings<'_>) -> Result<(), KvError>,
+    ) -> Result<(), KvError> {
+        start.with_settings(self.membership.as_deref(), |all| {
+            with(if self.may_extend { all } else { all.into_format_1() })
+        })
     }
 
     /// Writes the head. Chooses format 2 if queued messages may name shared subscriptions, and the receiver reads it.
@@ -397,8 +410,6 @@ impl Source {
         elsewhere: &Elsewhere,
         (mut late, sieve): (Late, &mut Sieve),
     ) -> Result<(), KvError> {
-        // A tenant that is deleted while the backup is written must keep its streams in it.
-        let is_revived = self.node.inbox.streams().revived_as_of_now();
         settings.write(&mut |record| writer.add(record)).map_err(failed)?;
         let mut result = Ok(());
         let mut add = |record: &Record| {
@@ -407,7 +418,7 @@ impl Source {
         };
         retained.each(&mut |tenant, message: Message| add(&Record::Retained { tenant, message: Box::new(message) }))?;
         let mut add_session = |mut part: Record| {
-            if matches!(&part, Record::Stream(piece) if is_revived(&piece.stream)) || !sieve.passes(&mut part) {
+            if !sieve.passes(&mut part) {
                 return Visit::More;
             }
             match late.follow(&mut part).map(|missing| add(&missing)) {

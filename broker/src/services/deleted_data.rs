@@ -7,10 +7,11 @@ use hermod_data_path::delivery::revived::{DeletedBelow, is_brought_back};
 use inbox_store::Division;
 use management::AskError;
 use management::words::shell;
-use metadata_store::{Draft, Key, Scope, Table, View};
+use metadata_store::{Draft, Key, Row, Scope, Table, View};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
+use stream_api::Stream;
 use tracing::{error, warn};
 
 /// Name of a tenant's row in [`Table::Deletions`] whose value is a [`Record`].
@@ -54,6 +55,11 @@ impl Record {
         group.rolled_back_at().is_some_and(|at| is_brought_back(&self.sessions, client, number, at))
     }
 
+    /// Returns whether a stream with this tenant's name is from before the deletion.
+    pub(super) fn has_ended(&self, stream: &Stream) -> bool {
+        stream.generation() < self.generation
+    }
+
     /// Returns whether a replica of `group` can have the session with this number only because it missed the deletion.
     pub(super) fn is_stale(&self, client: &ClientKey, number: u64, group: RangeId) -> bool {
         let count = |range: u64| self.counts.get(&range).filter(|count| number < count.below);
@@ -65,10 +71,10 @@ impl Record {
     }
 }
 
-/// Returns the records that are in force, without the damaged ones.
-pub(super) fn records(view: &View) -> HashMap<TenantId, Record> {
-    let rows = view.cached(&Scope::Table(Table::Deletions)).into_iter().filter(|(key, _)| is_record(key));
-    rows.filter_map(|(key, row)| Some((key.tenant, serde_json::from_str(&row.value).ok()?))).collect()
+/// Returns the records among `rows`, without the damaged ones.
+pub(super) fn records(rows: &[(Key, Row)]) -> HashMap<TenantId, Record> {
+    let rows = rows.iter().filter(|(key, _)| is_record(key));
+    rows.filter_map(|(key, row)| Some((key.tenant.clone(), serde_json::from_str(&row.value).ok()?))).collect()
 }
 
 /// Returns whether a row has numbers that mean nothing to another cluster.

@@ -587,15 +587,6 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_deletion_hides_no_stream_from_a_reader_that_began_before_it() {
-        let (_cluster, service, stream) = begin().await;
-        let before = service.node.inbox.streams().revived_as_of_now();
-        know_deletion(&service);
-        let after = service.node.inbox.streams().revived_as_of_now();
-        assert_eq!((before(&stream), after(&stream)), (false, true));
-    }
-
-    #[tokio::test]
     async fn a_revived_stream_neither_wins_its_name_nor_stays_as_a_copy() {
         let (cluster, service, Stream { tenant, name, .. }) = begin().await;
         service.change(&tenant, &name, &topics("secret")).await.unwrap();

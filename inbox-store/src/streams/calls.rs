@@ -147,12 +147,6 @@ impl<'a> Streams<'a> {
         is_revived(&self.0.generations.lock(), stream)
     }
 
-    /// Returns [`Self::is_revived`] as of now, for a reader of a snapshot. Later deletions don't change its answers.
-    pub fn revived_as_of_now(self) -> impl Fn(&Stream) -> bool + use<> {
-        let generations = Arc::clone(&self.0.generations.lock());
-        move |stream: &Stream| is_revived(&generations, stream)
-    }
-
     /// Returns whether a replica on this node has the definition of a stream, or of a deleted one.
     #[must_use]
     pub fn exist_here(self) -> bool {

@@ -1,11 +1,12 @@
 //! Writes the [tables](crate::metadata) to a backup, and restores them.
 
-use super::{Backups, balancers};
+use super::{Backups, balancers, failed};
 use crate::cluster::Membership;
 use crate::metadata::released::{expiry_of, key_of, text_of};
 use crate::services::deleted_data;
 use crate::services::editor::{Editor, check_login};
 use backup_file::{Head, Record, SettingKind};
+use base_kv_api::KvError;
 use base_types::TenantId;
 use management::AskError;
 use management::model::Restored;
@@ -14,6 +15,7 @@ use metadata_store::{Key, Row, Scope, Table, Tables, View};
 use mqtt_auth::Account;
 use mqtt_bridge::Definition;
 use serde_json::Value;
+use std::collections::{BTreeMap, HashMap};
 use std::io;
 use tracing::warn;
 
@@ -28,20 +30,89 @@ const EXTENDED: [(SettingKind, Table); 3] =
     [(SettingKind::Acl, Table::Acl), (SettingKind::Deletion, Table::Deletions), (SettingKind::Bridge, Table::Bridges)];
 const ROWS_PER_READ: usize = 1000;
 
-/// Which rows a backup gets.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Source {
-    Committed,
-    /// The rows in force, which include the pending changes.
-    InForce,
+/// The deletions and reuses of tenants before the first snapshot of a backup.
+///
+/// The settings are read after the last snapshot. If they have the same deletions, each name has belonged to one tenant
+/// all the time, so that no tenant's users are saved with another one's data (P13).
+pub(super) struct Start<'a> {
+    view: &'a View,
+    /// Whether the pending changes count, and the rows in memory will do.
+    without_quorum: bool,
+    deletions: Vec<(Key, Row)>,
+}
+
+impl<'a> Start<'a> {
+    pub(super) fn now(view: &'a View, without_quorum: bool) -> Self {
+        // Outdated rows only cost another attempt.
+        let deletions = view.snapshot(without_quorum, |tables| Rows::Replica(tables).deletions().ok()).ok().flatten();
+        let deletions = deletions.unwrap_or_else(|| view.cached(&Scope::Table(Table::Deletions)));
+        Self { view, without_quorum, deletions }
+    }
+
+    /// Returns which data these deletions have removed.
+    pub(super) fn deleted_data(&self) -> HashMap<TenantId, deleted_data::Record> {
+        deleted_data::records(&self.deletions)
+    }
+
+    /// Passes the settings of this moment to `with`. Fails if a tenant was deleted or reused since the start.
+    pub(super) fn with_settings(
+        &self,
+        membership: Option<&Membership>,
+        with: impl FnOnce(Settings<'_>) -> Result<(), KvError>,
+    ) -> Result<(), KvError> {
+        let read = |rows: Rows<'_>| {
+            if rows.deletions().map_err(failed)? != self.deletions {
+                return Err(failed("a tenant was deleted or enabled again at the same time; try again"));
+            }
+            with(Settings::read(rows, membership).map_err(failed)?)
+        };
+        if self.without_quorum && self.view.read(|_| Ok(())).is_err() {
+            return read(Rows::Memory(&self.view.all_cached()));
+        }
+        self.view.snapshot(self.without_quorum, |tables| read(Rows::Replica(tables))).map_err(failed)?
+    }
+}
+
+/// The rows of one moment.
+#[derive(Clone, Copy)]
+enum Rows<'a> {
+    Replica(Tables<'a>),
     /// The rows in memory, because the replica can't be read. Users are not among them.
-    Memory,
+    Memory(&'a BTreeMap<Key, Row>),
+}
+
+impl Rows<'_> {
+    /// Passes each row of a table to `take`.
+    fn each(self, table: Table, take: &mut dyn FnMut(Key, Row) -> io::Result<()>) -> io::Result<()> {
+        let tables = match self {
+            Self::Replica(tables) => tables,
+            Self::Memory(all) => {
+                let mut rows = all.iter().filter(|(key, _)| key.table == table);
+                return rows.try_for_each(|(key, row)| take(key.clone(), row.clone()));
+            }
+        };
+        let (scope, mut after) = (Scope::Table(table), None);
+        loop {
+            let page = tables.page(&scope, after.as_ref(), ROWS_PER_READ).map_err(io::Error::other)?;
+            let Some((last, _)) = page.last() else { return Ok(()) };
+            after = Some(last.clone());
+            page.into_iter().try_for_each(|(key, row)| take(key, row))?;
+        }
+    }
+
+    fn deletions(self) -> io::Result<Vec<(Key, Row)>> {
+        let mut all = Vec::new();
+        self.each(Table::Deletions, &mut |key, row| {
+            all.push((key, row));
+            Ok(())
+        })?;
+        Ok(all)
+    }
 }
 
 /// Settings for one backup. The kinds that need format 2 are read first, because the head names the format.
 pub(super) struct Settings<'a> {
-    view: &'a View,
-    source: Source,
+    rows: Rows<'a>,
     /// ACL, deletions of tenants and balancers.
     extended: Vec<Record>,
     /// Bridges. They end the backup, so that a restore starts them only after their sessions.
@@ -49,15 +120,10 @@ pub(super) struct Settings<'a> {
 }
 
 impl<'a> Settings<'a> {
-    pub(super) fn read(view: &'a View, membership: Option<&Membership>, without_quorum: bool) -> io::Result<Self> {
-        let source = match without_quorum {
-            false => Source::Committed,
-            true if view.read(|_| Ok(())).is_ok() => Source::InForce,
-            true => Source::Memory,
-        };
+    fn read(rows: Rows<'a>, membership: Option<&Membership>) -> io::Result<Self> {
         let (mut extended, mut bridges) = (membership.map(balancers::records).unwrap_or_default(), Vec::new());
         for (kind, table) in EXTENDED {
-            each_row(view, table, source, &mut |key, row| {
+            rows.each(table, &mut |key, row| {
                 if kind == SettingKind::Bridge {
                     let tenant = bridge(&key, &row.value).map(|it| it.session.tenant).unwrap_or_default();
                     bridges.push(record(kind, &Key { tenant, ..key }, row));
@@ -67,7 +133,7 @@ impl<'a> Settings<'a> {
                 Ok(())
             })?;
         }
-        Ok(Self { view, source, extended, bridges })
+        Ok(Self { rows, extended, bridges })
     }
 
     /// Leaves out the settings that releases up to 0.3.0 can't read, and logs which, because the receiver can't tell.
@@ -96,37 +162,16 @@ impl<'a> Settings<'a> {
     /// Adds what a reader must know about the settings to `head`.
     pub(super) fn describe(&self, head: Head) -> Head {
         let is_extended = !self.extended.is_empty() || !self.bridges.is_empty();
-        Head { is_extended, lacks_users: self.source == Source::Memory, ..head }
+        Head { is_extended, lacks_users: matches!(self.rows, Rows::Memory(_)), ..head }
     }
 
     /// Passes everything except the bridges to `add`. The ACL precedes the users that it restricts.
     pub(super) fn write(&self, add: &mut dyn FnMut(&Record) -> io::Result<()>) -> io::Result<()> {
         self.extended.iter().try_for_each(&mut *add)?;
         for (kind, table) in BASIC {
-            each_row(self.view, table, self.source, &mut |key, row| add(&record(kind, &key, row)))?;
+            self.rows.each(table, &mut |key, row| add(&record(kind, &key, row)))?;
         }
         Ok(())
-    }
-}
-
-/// Passes each row of a table to `take`.
-fn each_row(
-    view: &View,
-    table: Table,
-    source: Source,
-    take: &mut dyn FnMut(Key, Row) -> io::Result<()>,
-) -> io::Result<()> {
-    let (scope, mut after) = (Scope::Table(table), None);
-    if source == Source::Memory {
-        return view.cached(&scope).into_iter().try_for_each(|(key, row)| take(key, row));
-    }
-    loop {
-        let read = |tables: Tables<'_>| tables.page(&scope, after.as_ref(), ROWS_PER_READ);
-        let page = if source == Source::Committed { view.read_committed(read) } else { view.read(read) };
-        let page = page.map_err(io::Error::other)?;
-        let Some((last, _)) = page.last() else { return Ok(()) };
-        after = Some(last.clone());
-        page.into_iter().try_for_each(|(key, row)| take(key, row))?;
     }
 }
 
@@ -263,7 +308,38 @@ impl Backups {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::services::tenants::begin_deletion;
+    use base_kv_api::testing::MemRange;
+    use base_types::{ManualClock, NodeId, WallMs};
+    use dist_worker::DistCoproc;
+    use hermod_data_path::testing::Cluster;
+    use metadata_store::{Draft, MetadataCoproc, Store};
     use serde_json::json;
+    use std::sync::Arc;
+
+    #[tokio::test]
+    async fn a_backup_gets_no_settings_if_a_tenant_was_deleted_since_its_start() {
+        let (cluster, directory) = (Cluster::start(1).await, tempfile::tempdir().unwrap());
+        let (clock, acme) = (Arc::new(ManualClock::new(WallMs(1))), TenantId::new("acme").unwrap());
+        let (coproc, feed) = MetadataCoproc::new(DistCoproc::new(cluster.members[0].node.run).0);
+        let range = Arc::new(MemRange::new(coproc, clock.clone()).unwrap());
+        let store = Store::open(range, feed, NodeId(1), clock, directory.path());
+        store.import().await.unwrap();
+        let editor = Editor::committing(&store, None);
+        // The second deletion changes only the version of its row.
+        for deletes in [false, true, true, false] {
+            let starts = [false, true].map(|without_quorum| Start::now(store.view(), without_quorum));
+            let change = |draft: &mut Draft<'_>| {
+                draft.put(Key::new(Table::Tokens, &TenantId::default(), "other"), "{}".to_owned(), None);
+                if deletes {
+                    begin_deletion(draft, &acme);
+                }
+                Ok(())
+            };
+            editor.edit("test", change).await.unwrap();
+            assert_eq!(starts.map(|start| start.with_settings(None, |_| Ok(())).is_err()), [deletes; 2]);
+        }
+    }
 
     #[test]
     fn a_setting_is_checked_and_gets_the_key_of_its_row() {

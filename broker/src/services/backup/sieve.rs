@@ -28,7 +28,10 @@ impl Sieve {
         match record {
             Record::Session(part) => !self.is_deleted(&part.client, part.number),
             Record::Will { client, number, .. } => !self.is_deleted(client, *number),
-            Record::Stream(piece) => self.streams.admit(piece),
+            Record::Stream(piece) => {
+                let deletion = self.deletions.get(&piece.stream.tenant);
+                !deletion.is_some_and(|it| it.has_ended(&piece.stream)) && self.streams.admit(piece)
+            }
             Record::Retained { .. } | Record::Setting { .. } => true,
         }
     }
@@ -50,7 +53,9 @@ mod tests {
     use super::*;
     use backup_file::SessionPart;
     use base_types::{ClientId, WallMs};
+    use hermod_data_path::delivery::revived::DeletedBelow;
     use inbox_api::SessionVersion;
+    use stream_api::{Piece, Settings, Stage, Stream, StreamId};
 
     /// Number of the deleted tenant's session, and the count of its range at the deletion.
     const OLD: u64 = 1 << 40;
@@ -95,6 +100,26 @@ mod tests {
     fn a_backup_right_after_a_recovery_has_no_revived_session() {
         let group = first(Division::Spread);
         assert_eq!(kept(group, recovered(group, COUNT), false), [false, true]);
+    }
+
+    #[test]
+    fn a_backup_has_no_stream_of_an_earlier_tenant_with_the_same_name() {
+        let mut deletion = deleted_data::Record::default();
+        deletion.add((&[], &DeletedBelow::default()), 1);
+        let mut sieve = Sieve { deletions: [(TenantId::default(), deletion)].into(), ..Sieve::default() };
+        let kept = [0, 1].map(|generation| {
+            let stream = Stream {
+                tenant: TenantId::default(),
+                name: "s".to_owned(),
+                id: StreamId::new(1),
+                revision: Stream::revision_before(generation) + 1,
+                stage: Stage::Open,
+                settings: Settings::default(),
+            };
+            let piece = Piece { stream, partition: 0, from: 0, records: Vec::new(), positions: Vec::new() };
+            sieve.passes(&mut Record::Stream(Box::new(piece)))
+        });
+        assert_eq!(kept, [false, true]);
     }
 
     #[test]

@@ -8,11 +8,12 @@
 
 use super::elsewhere::Elsewhere;
 use super::late::Late;
+use super::settings::Start;
 use super::sieve::Sieve;
 use super::stream_names::StreamNames;
 use super::{Backups, Source, TRY_AGAIN, failed, random_number};
 use crate::metadata::STORE;
-use crate::services::{deleted_data, peers};
+use crate::services::peers;
 use backup_file::Head;
 use base_kv::Host;
 use base_kv_api::balance::ReplicaView;
@@ -239,6 +240,18 @@ impl Source {
         self.membership.as_ref().map_or_else(|| node.to_string(), |it| it.status.name_of(node))
     }
 
+    /// Returns the listings of all live nodes, once this node is as recent as they are. Blocks.
+    fn listings_once_recent(&self, begin: &mut Option<oneshot::Sender<()>>) -> Result<Vec<Listing>, KvError> {
+        let listings = self.runtime.block_on(self.listings()).ok_or_else(replacing)?;
+        let Some(ahead) = self.catch_up_with(&listings)? else { return Ok(listings) };
+        // This ends the attempts.
+        *begin = None;
+        let name = self.name_of(ahead);
+        Err(failed(format!(
+            "node {name} has more recent users, settings or retained messages than this node, and must make it"
+        )))
+    }
+
     /// Like [`Source::try_run`], without quorum. Returns false if a node could not open the replicas chosen for it.
     pub(super) fn try_without_quorum(
         &self,
@@ -246,15 +259,8 @@ impl Source {
         parts: &mpsc::Sender<io::Result<Bytes>>,
     ) -> Result<bool, KvError> {
         let (node, id) = (&self.node, random_number().map_err(failed)?);
-        let listings = self.runtime.block_on(self.listings()).ok_or_else(replacing)?;
-        if let Some(ahead) = self.catch_up_with(&listings)? {
-            // This ends the attempts.
-            *begin = None;
-            let name = self.name_of(ahead);
-            return Err(failed(format!(
-                "node {name} has more recent users, settings or retained messages than this node, and must make it"
-            )));
-        }
+        let start = Start::now(self.store.view(), true);
+        let listings = self.listings_once_recent(begin)?;
         let replicas = self.host.readable_replicas(SESSIONS).ok_or_else(replacing)?;
         let division = if has_moved(&listings) { Some(Division::Spread) } else { own_division(node, &replicas) };
         let division = division.ok_or_else(|| failed("this node has found no replica of the sessions"))?;
@@ -266,7 +272,7 @@ impl Source {
             ))
         })?;
         let mut sieve = Sieve {
-            deletions: deleted_data::records(self.store.view()),
+            deletions: start.deleted_data(),
             groups: groups_of(&chosen, &listings),
             streams: StreamNames::new(streams_of(&chosen, &listings)?),
             may_lag: true,
@@ -275,11 +281,6 @@ impl Source {
         let opening = Elsewhere::open_replicas(self.membership.as_ref(), &id, self.with_streams, chosen);
         let Some(elsewhere) = self.runtime.block_on(opening) else { return Ok(false) };
         let head = Head { without_quorum: true, missing_ranges, ..self.head(id, node.clock.wall().0, Vec::new()) };
-        let settings = self.settings()?;
-        let head = settings.describe(head);
-        if head.lacks_users && self.host.readable_replicas(STORE).is_none() {
-            return Err(replacing());
-        }
         let mut is_written = false;
         node.inbox.snapshot(RangeChoice::Numbered(&own), &mut |sessions| {
             // The sessions may have just moved to other ranges.
@@ -287,11 +288,21 @@ impl Source {
                 return Ok(());
             }
             node.retain.snapshot(&mut |retained| {
-                is_written = true;
-                begin.take().into_iter().for_each(|begin| _ = begin.send(()));
-                let mut writer = self.begin_file(parts, &head, sessions, &elsewhere)?;
-                self.write(&mut writer, &settings, retained, sessions, &elsewhere, (Late::default(), &mut sieve))?;
-                writer.finish().map(drop).map_err(failed)
+                // The other nodes may have applied a deletion between their listings and their snapshots.
+                if !elsewhere.is_empty() {
+                    self.listings_once_recent(begin)?;
+                }
+                self.with_settings(&start, |settings| {
+                    let head = settings.describe(head.clone());
+                    if head.lacks_users && self.host.readable_replicas(STORE).is_none() {
+                        return Err(replacing());
+                    }
+                    is_written = true;
+                    begin.take().into_iter().for_each(|begin| _ = begin.send(()));
+                    let mut writer = self.begin_file(parts, &head, sessions, &elsewhere)?;
+                    self.write(&mut writer, &settings, retained, sessions, &elsewhere, (Late::default(), &mut sieve))?;
+                    writer.finish().map(drop).map_err(failed)
+                })
             })
         })?;
         Ok(is_written)
