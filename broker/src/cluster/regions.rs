@@ -231,7 +231,7 @@ impl Status {
             let votes = ranges.iter().filter(|range| range.voters.values().any(|home| own.contains(&Member(home.0))));
             let copy = agent.copy_in(name, &stores);
             let missing = copy.as_ref().err().into_iter().flatten();
-            let copy = copy.as_ref().ok().filter(|copy| state == RegionState::Standby && copy.lag_millis.is_some());
+            let copy = copy.as_ref().ok().filter(|copy| state != RegionState::Active && copy.lag_millis.is_some());
             Region {
                 name: name.clone(),
                 state: state.name().to_owned(),
@@ -299,6 +299,18 @@ impl Status {
         Some(Condition::NoLease.because(cause).of(format!("region {active}")).remedies(vec![to_do]))
     }
 
+    fn lacks_lease_of_others(&self, active: &str, regions: &[Region]) -> Option<Alarm> {
+        let (limit, nodes) = (self.active_region.max_lag()?, self.with_regions()?.nodes);
+        let mut record = self.active_region.agent.with_record(Record::clone);
+        if !record.is_in_use() {
+            // The setting of release 0.3.0 needs the same quorums, among the nodes that gossip knows.
+            (record.plan.active, record.plan.roster) = (Some(active.to_owned()), self.roster());
+        }
+        let mut running = self.roster();
+        running.retain(|member, _| nodes.get(&NodeId(member.0)).is_some_and(is_running));
+        lacks_lease(&record, &running, regions, limit)
+    }
+
     /// Returns the regions if the cluster has an active one.
     pub(super) fn regions_in_use(&self) -> Vec<Region> {
         self.active_region.get().map(|_| self.regions().regions).unwrap_or_default()
@@ -313,10 +325,9 @@ impl Status {
             let to_do = format!("Set {REGION} in their clusterConfig.labels, and restart them");
             found.push(Condition::RegionMissing.because(cause).remedies(vec![to_do]));
         }
-        let mut standbys = self.regions_in_use();
-        standbys.retain(|region| region.state == RegionState::Standby.name());
-        found.extend(self.active_region.max_lag().and_then(|limit| lacks_lease(&name, &standbys, limit)));
-        for region in standbys {
+        let regions = self.regions_in_use();
+        found.extend(self.lacks_lease_of_others(&name, &regions));
+        for region in regions.iter().filter(|region| region.state == RegionState::Standby.name()) {
             let cause = match region.lag_millis.map(Duration::from_millis) {
                 _ if region.running == 0 => "none of its nodes answers, so it gets no new data".to_owned(),
                 None => "it has not caught up with all ranges, so it can't take over without a loss".to_owned(),
@@ -329,17 +340,49 @@ impl Status {
     }
 }
 
-/// Returns the problem of an active region that the limit for the lag stops, now or soon. The region may have no
-/// standby at all, after an eviction.
-fn lacks_lease(active: &str, standbys: &[Region], limit: Duration) -> Option<Alarm> {
-    let follows = |region: &&Region| {
-        region.running * 2 > region.nodes && region.lag_millis.is_some_and(|lag| Duration::from_millis(lag) < limit)
+/// Returns the problem of an active region that the lag limit stops, now or soon, because of another region. The rule
+/// that grants the leases decides, so a voting region counts like a standby. An eviction may leave no other region.
+fn lacks_lease(record: &Record, running: &Roster, regions: &[Region], limit: Duration) -> Option<Alarm> {
+    let active = record.plan.active.as_deref()?;
+    let follows = |member: Member| {
+        let region = regions.iter().find(|region| running.get(&member) == Some(&region.name));
+        region.and_then(|region| region.lag_millis).is_some_and(|lag| Duration::from_millis(lag) < limit)
     };
-    let standby = match standbys {
-        [] => "its standby region",
-        _ => &standbys.iter().find(|region| !follows(region))?.name,
-    };
+    let grants =
+        |member: Member| (follows(member) || record.plan.members_of(active).any(|it| it == member)).then_some(());
+    let standby = record.lease(grants).err()?.unwrap_or("its standby region");
     let cause = format!("it refuses all clients once {standby} has been silent or behind for {} s", limit.as_secs());
     let to_do = format!("If {standby} is not being promoted, `hermod region max-lag off` lets the cluster go on");
     Some(Condition::NoLease.because(cause).of(format!("region {active}")).remedies(vec![to_do]))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn roster(nodes: &[u64]) -> Roster {
+        nodes.iter().map(|node| (Member(*node), if *node == 1 { "east" } else { "west" }.to_owned())).collect()
+    }
+
+    /// Returns the cause of the alarm for a limit of 10 s. Node 1 is in the active region, and the others are in west.
+    fn cause(members: &[u64], running: &[u64], state: RegionState, lag_millis: Option<u64>) -> Option<String> {
+        let mut record = Record::default();
+        (record.plan.active, record.plan.roster) = (Some("east".to_owned()), roster(members));
+        let west = Region { name: "west".to_owned(), state: state.name().to_owned(), lag_millis, ..Region::default() };
+        lacks_lease(&record, &roster(running), &[west], Duration::from_secs(10)).map(|alarm| alarm.cause)
+    }
+
+    #[test]
+    fn the_lag_limit_raises_an_alarm_only_while_another_region_grants_no_lease() {
+        let all = [1, 2, 3, 4];
+        let stops = |name: &str| Some(format!("it refuses all clients once {name} has been silent or behind for 10 s"));
+        for state in [RegionState::Standby, RegionState::Voting] {
+            assert_eq!(cause(&all, &all, state, Some(300)), None, "{state:?}");
+            assert_eq!(cause(&all, &[2, 3], state, Some(9_999)), None, "{state:?}");
+            assert_eq!(cause(&all, &[1, 2], state, Some(300)), stops("west"), "{state:?}");
+            assert_eq!(cause(&all, &all, state, Some(10_000)), stops("west"), "{state:?}");
+            assert_eq!(cause(&all, &all, state, None), stops("west"), "{state:?}");
+            assert_eq!(cause(&[1], &[1], state, None), stops("its standby region"), "{state:?}");
+        }
+    }
 }

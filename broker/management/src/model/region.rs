@@ -49,8 +49,8 @@ pub struct Region {
     pub votes_in_ranges: u64,
     /// Ranges of which no running node of the region has a replica, such as `inbox 9`.
     pub missing_ranges: Vec<String>,
-    /// For a standby region: it has everything that was acknowledged this many milliseconds ago. `null` if its nodes
-    /// have never caught up.
+    /// For a standby region, or a voting one under a lag limit: it has everything that was acknowledged this many
+    /// milliseconds ago. `null` if its nodes have never caught up.
     pub lag_millis: Option<u64>,
     /// The same moment as a time, by the clocks of the standby region.
     pub complete_before_millis: Option<u64>,

@@ -89,7 +89,8 @@ pub(super) fn lost_after_switch_back(sites: &mut Sites<'_>) -> io::Result<()> {
 pub(super) fn limit_with_three_sites(sites: &mut Sites<'_>) -> io::Result<()> {
     sites.set_up(&[WEST, 4], Some("10s"))?;
     sites.insist(0, "balancer set ReplicaCntBalancer spreadVotersOver=region")?;
-    sites.until_says(0, "region", true, "north: voting")?;
+    // The lag follows the last comma. The status needs it to tell whether north grants leases.
+    sites.until_says(0, "region", true, "north: voting, 1 node, ")?;
     sites.until_says(0, "can-stop north4", false, "hermod region max-lag off").map(drop)
 }
 
