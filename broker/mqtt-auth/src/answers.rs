@@ -176,7 +176,12 @@ impl Answers {
 
     /// Returns whether a client may do something, if the answer is known. Asks the service again in the background if
     /// the answer ends soon.
-    pub fn known(self: &Arc<Self>, client: &Principal, action: &Action) -> Option<Ruling> {
+    pub fn known(self: &Arc<Self>, client: &Principal, action: &Action) -> Option<bool> {
+        self.cached(client, action).map(|ruling| ruling == Ruling::Allowed)
+    }
+
+    /// Like [`Self::known`], but tells a denial from a failure of the service.
+    pub fn cached(self: &Arc<Self>, client: &Principal, action: &Action) -> Option<Ruling> {
         let question = self.question(client, action);
         let (ruling, is_due) = self.look(question)?;
         if is_due {
@@ -330,7 +335,7 @@ mod tests {
         assert!(!answers.ask(&clients[0], &b).await && answers.open.lock().is_empty());
         for _ in 0..10 {
             tokio::time::sleep(Duration::from_secs(50)).await;
-            assert_eq!(answers.known(&clients[1], &a), Some(Ruling::Allowed));
+            assert_eq!(answers.known(&clients[1], &a), Some(true));
             tokio::time::sleep(Duration::from_secs(1)).await;
         }
         assert_eq!(service.asked.load(Ordering::Relaxed), 12);
@@ -356,12 +361,12 @@ mod tests {
         assert!(answers.ask(&client("c"), &to("a")).await, "the old answer has ended, but there is no new one");
         assert!(!answers.ask(&client("c"), &to("a/b")).await);
         assert_eq!(
-            answers.known(&client("c"), &to("a/b")),
+            answers.cached(&client("c"), &to("a/b")),
             Some(Ruling::Undecided),
             "equal questions are denied at once"
         );
         tokio::time::sleep(Duration::from_secs(400)).await;
-        assert_eq!(answers.known(&client("c"), &to("a")), Some(Ruling::Allowed));
+        assert_eq!(answers.known(&client("c"), &to("a")), Some(true));
         tokio::time::sleep(Duration::from_secs(101)).await;
         assert_eq!(answers.known(&client("c"), &to("a")), None);
         assert!(!answers.ask(&client("c"), &to("a")).await, "ten minutes after the last answer");

@@ -100,7 +100,7 @@ impl Conn {
         if self.is_asking() {
             return None;
         }
-        client.answers().map_or(Some(Ruling::Allowed), |answers| answers.known(client, &publishing(message)))
+        client.answers().map_or(Some(Ruling::Allowed), |answers| answers.cached(client, &publishing(message)))
     }
 }
 
