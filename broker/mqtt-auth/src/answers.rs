@@ -85,7 +85,7 @@ pub trait Ask: Send + Sync + 'static {
 /// Asks a service about each action of its clients, and keeps the answers.
 ///
 /// An answer is renewed before it ends, so clients rarely wait. While the service fails, its cached answers are valid
-/// for ten minutes, and other actions are denied.
+/// for at least ten minutes, and other actions are denied.
 pub struct Answers {
     service: Box<dyn Ask>,
     /// Two independent hashes tell questions apart. Clients can't guess them, and they take less memory than topics.
@@ -245,7 +245,7 @@ impl Answers {
             Known { ruling, answered: Some(now), is_cacheable, ends: now + valid_for, renews: now + valid_for * 3 / 4 }
         } else {
             let old = all.get(&question).copied().filter(|old| old.is_cacheable);
-            match old.and_then(|old| Some((old, old.answered? + HOLD))) {
+            match old.and_then(|old| Some((old, old.ends.max(old.answered? + HOLD)))) {
                 Some((old, ends)) if now < ends => Known { ends, renews: now + TRY_EVERY, ..old },
                 _ => {
                     let ends = now + DENY;
@@ -477,5 +477,17 @@ mod tests {
             tokio::join!(ask(0), tokio::time::timeout(Duration::from_millis(400), ask(100)), ask(200));
         assert_eq!((dropped.ok(), last), (None, (Ruling::Allowed, 500)));
         assert!(answers.open.lock().is_empty());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_failed_renewal_does_not_shorten_the_life_of_an_answer() {
+        const FOR_AN_HOUR: Option<Verdict> = Some(Verdict { allow: true, valid_for: Some(Duration::from_secs(3600)) });
+        let (asked, answers) = scripted(|request| (100, FOR_AN_HOUR.filter(|_| request == 0)));
+        assert_eq!(ask_after(&answers, 0).await, (Ruling::Allowed, 100));
+        for (seconds, known) in [(3000, Some(true)), (1, Some(true)), (600, None)] {
+            tokio::time::sleep(Duration::from_secs(seconds)).await;
+            assert_eq!(answers.known(&client("c"), &to("a")), known);
+        }
+        assert_eq!(asked.load(Ordering::Relaxed), 2);
     }
 }
