@@ -206,15 +206,27 @@ impl Answers {
         Some((known.ruling, is_due))
     }
 
-    /// Returns whether a client may do something. Asks the service if the answer is not known.
-    pub async fn ask(&self, client: &Principal, action: &Action) -> bool {
-        self.decide(client, action).await == Ruling::Allowed
+    /// Returns the valid answer to a question, unless it is due for renewal.
+    fn fresh(&self, question: Question) -> Option<Ruling> {
+        let all = self.known.lock();
+        all.get(&question).filter(|known| Instant::now() < known.ends.min(known.renews)).map(|known| known.ruling)
     }
 
-    /// Like [`Self::ask`], but tells a denial from a failure of the service.
-    pub async fn decide(&self, client: &Principal, action: &Action) -> Ruling {
-        let question = self.question(client, action);
-        if let Some((ruling, _)) = self.look(question) {
+    /// Returns whether a client may do something. Waits for the service if the answer is not known or ends soon.
+    pub async fn ask(&self, client: &Principal, action: &Action) -> bool {
+        self.fresh_or_ask(self.question(client, action), client, action).await == Ruling::Allowed
+    }
+
+    /// Like [`Self::cached`], but waits for the service if the answer is not known.
+    pub async fn decide(self: &Arc<Self>, client: &Principal, action: &Action) -> Ruling {
+        match self.cached(client, action) {
+            Some(ruling) => ruling,
+            None => self.fresh_or_ask(self.question(client, action), client, action).await,
+        }
+    }
+
+    async fn fresh_or_ask(&self, question: Question, client: &Principal, action: &Action) -> Ruling {
+        if let Some(ruling) = self.fresh(question) {
             return ruling;
         }
         let arrived = Instant::now();
@@ -224,8 +236,8 @@ impl Answers {
             let patience = if self.has_uncacheable.load(Ordering::Relaxed) { PATIENCE } else { DEADLINE };
             let _asking = timeout_at(arrived + patience, turn.asking.lock()).await;
             turn.begin_request();
-            match self.look(question) {
-                Some((ruling, _)) => ruling,
+            match self.fresh(question) {
+                Some(ruling) => ruling,
                 None => self.ask_service(question, client, action, arrived + DEADLINE).await,
             }
         });
@@ -381,6 +393,7 @@ mod tests {
     const ALLOW_ONCE: Option<Verdict> = Some(Verdict { allow: true, valid_for: Some(Duration::ZERO) });
     const DENY_ONCE: Option<Verdict> = Some(Verdict { allow: false, valid_for: Some(Duration::ZERO) });
     const ALLOW: Option<Verdict> = Some(Verdict { allow: true, valid_for: None });
+    const REVOKE: Option<Verdict> = Some(Verdict { allow: false, valid_for: None });
 
     struct Scripted {
         asked: Arc<AtomicUsize>,
@@ -404,7 +417,7 @@ mod tests {
 
     /// Asks the same question as all other callers after a delay, and returns the ruling and the wait for it. Times are
     /// in milliseconds, and the wait is rounded to 100.
-    async fn ask_after(answers: &Answers, millis: u64) -> (Ruling, u128) {
+    async fn ask_after(answers: &Arc<Answers>, millis: u64) -> (Ruling, u128) {
         tokio::time::sleep(Duration::from_millis(millis)).await;
         let arrived = Instant::now();
         let ruling = answers.decide(&client("c"), &to("a")).await;
@@ -489,5 +502,26 @@ mod tests {
             assert_eq!(answers.known(&client("c"), &to("a")), known);
         }
         assert_eq!(asked.load(Ordering::Relaxed), 2);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_decision_renews_an_answer_that_ends_soon_without_waiting() {
+        let (_, answers) = scripted(|request| (100, if request == 0 { ALLOW } else { REVOKE }));
+        assert_eq!(ask_after(&answers, 0).await, (Ruling::Allowed, 100));
+        assert_eq!(ask_after(&answers, 50_000).await, (Ruling::Allowed, 0));
+        assert_eq!(ask_after(&answers, 200).await, (Ruling::Denied, 0));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_old_answer_is_replaced_once_the_service_has_recovered() {
+        let (_, answers) = scripted(|request| (100, [ALLOW, None, REVOKE, None, ALLOW][request]));
+        assert_eq!(ask_after(&answers, 0).await, (Ruling::Allowed, 100));
+        assert_eq!(ask_after(&answers, 61_000).await, (Ruling::Allowed, 100));
+        assert_eq!(ask_after(&answers, 6000).await, (Ruling::Allowed, 0));
+        assert_eq!(ask_after(&answers, 200).await, (Ruling::Denied, 0));
+
+        assert_eq!(ask_after(&answers, 61_000).await, (Ruling::Denied, 100));
+        tokio::time::sleep(TRY_EVERY).await;
+        assert!(answers.ask(&client("c"), &to("a")).await);
     }
 }
