@@ -10,7 +10,7 @@ use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
-use tokio::sync::OnceCell;
+use tokio::sync::{OnceCell, Semaphore};
 use tokio::time::{Instant, timeout_at};
 
 /// Time limit for an answer of the service, from the arrival of the question.
@@ -95,6 +95,8 @@ pub struct Answers {
     open: Mutex<HashMap<Question, Line>>,
     /// Whether the service has ever given an uncacheable answer.
     has_uncacheable: AtomicBool,
+    /// Limits the requests of [`Self::review`].
+    reviews: Semaphore,
 }
 
 type Question = [u64; 2];
@@ -158,6 +160,10 @@ impl Drop for Turn<'_> {
 }
 
 impl Answers {
+    /// Maximum number of concurrent requests of [`Self::review`]. It leaves three quarters of the requests that an HTTP
+    /// service gets at once to clients that wait.
+    pub const REVIEWS_MAX: usize = 16;
+
     /// Creates an empty list of answers.
     pub fn new(service: impl Ask) -> Self {
         let hashers = [RandomState::new(), RandomState::new()];
@@ -167,6 +173,7 @@ impl Answers {
             known: Mutex::default(),
             open: Mutex::default(),
             has_uncacheable: AtomicBool::new(false),
+            reviews: Semaphore::new(Self::REVIEWS_MAX),
         }
     }
 
@@ -223,6 +230,17 @@ impl Answers {
             Some(ruling) => ruling,
             None => self.fresh_or_ask(self.question(client, action), client, action).await,
         }
+    }
+
+    /// Decides again about an action for which no client waits. Waits for the service if the answer is not known or
+    /// ends soon, because renewals in the background would escape [`Self::REVIEWS_MAX`].
+    pub async fn review(&self, client: &Principal, action: &Action) -> Ruling {
+        let question = self.question(client, action);
+        if let Some(ruling) = self.fresh(question) {
+            return ruling;
+        }
+        let _permit = self.reviews.acquire().await;
+        self.fresh_or_ask(question, client, action).await
     }
 
     async fn fresh_or_ask(&self, question: Question, client: &Principal, action: &Action) -> Ruling {
@@ -523,5 +541,40 @@ mod tests {
         assert_eq!(ask_after(&answers, 61_000).await, (Ruling::Denied, 100));
         tokio::time::sleep(TRY_EVERY).await;
         assert!(answers.ask(&client("c"), &to("a")).await);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn reviews_renew_sixteen_answers_at_a_time_and_delay_no_client() {
+        let (asked, answers) = scripted(|request| (1000, if request < 160 { ALLOW } else { REVOKE }));
+        let topics = || (0..160).map(|number| to(&format!("t/{number}")));
+        let review = |action: Action| {
+            let answers = Arc::clone(&answers);
+            tokio::spawn(async move { answers.review(&client("c"), &action).await })
+        };
+        let begun = Instant::now();
+        for task in topics().map(&review).collect::<Vec<_>>() {
+            assert_eq!(task.await.unwrap(), Ruling::Allowed);
+        }
+        assert_eq!(begun.elapsed().as_secs(), 10);
+
+        // All answers are still valid, but end soon.
+        tokio::time::sleep(Duration::from_secs(46)).await;
+        let tasks: Vec<_> = topics().map(&review).collect();
+        tokio::time::sleep(Duration::from_millis(500)).await;
+        assert_eq!(asked.load(Ordering::Relaxed), 160 + 16);
+        assert_eq!(ask_after(&answers, 0).await, (Ruling::Denied, 1000));
+        for task in tasks {
+            assert_eq!(task.await.unwrap(), Ruling::Denied);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn equal_reviews_share_the_renewal_of_an_answer() {
+        let (asked, answers) = scripted(|request| (100, if request == 0 { ALLOW } else { REVOKE }));
+        let (client, action) = (client("c"), to("a"));
+        assert_eq!(answers.review(&client, &action).await, Ruling::Allowed);
+        tokio::time::sleep(Duration::from_secs(50)).await;
+        let both = tokio::join!(answers.review(&client, &action), answers.review(&client, &action));
+        assert_eq!((both, asked.load(Ordering::Relaxed)), ((Ruling::Denied, Ruling::Denied), 2));
     }
 }

@@ -66,12 +66,16 @@ fn stream_right(entry: &SubscribeEntry) -> Option<String> {
     Some(Subscription::parse(&entry.filter, WallMs(u64::MAX))?.ok()?.right())
 }
 
+/// Returns the actions that a subscription needs to be allowed.
+pub(super) fn subscribing(entry: &SubscribeEntry) -> Vec<Action> {
+    let filters = [entry.filter.to_text()].into_iter().chain(stream_right(entry));
+    filters.map(|filter| Action::Subscribe { filter, qos: entry.options.qos }).collect()
+}
+
 /// Asks the service about subscriptions, and returns a ruling for each. A denial outweighs a failure of the service.
 pub(super) async fn ask_subscriptions(client: &Principal, entries: &[SubscribeEntry]) -> Vec<Ruling> {
     let decide = async |entry: &SubscribeEntry| {
-        let filters = [entry.filter.to_text()].into_iter().chain(stream_right(entry));
-        let actions: Vec<_> = filters.map(|filter| Action::Subscribe { filter, qos: entry.options.qos }).collect();
-        let rulings = ask(client, &actions).await;
+        let rulings = ask(client, &subscribing(entry)).await;
         [Ruling::Denied, Ruling::Undecided].into_iter().find(|it| rulings.contains(it)).unwrap_or(Ruling::Allowed)
     };
     join_all(entries.iter().map(&decide)).await

@@ -2,7 +2,7 @@
 //! the ACL is checked when it changes. Both are checked before a persistent session is resumed.
 
 use super::Shard;
-use super::ask::ask_subscriptions;
+use super::ask::{ask_subscriptions, subscribing};
 use super::connection::Conn;
 use crate::delivery::live::SessionRef;
 use crate::delivery::routing::{Filters, Member, Passing};
@@ -10,19 +10,20 @@ use crate::records::counters;
 use crate::records::refusals::Reason;
 use base_types::{ClientKey, QoS, SubscriptionFilter, SubscriptionOptions, TopicName};
 use dist_worker::api::Route;
+use futures_util::{StreamExt, stream};
 use inbox_api::{Attached, Commit, Entry, Giver, InboxError, PACKET_IDS, SessionVersion, WillFate};
-use mqtt_auth::{Principal, Ruling};
+use mqtt_auth::{Answers, Principal, Ruling};
 use mqtt_codec::ReasonCode;
 use mqtt_session::{Event, SubscribeEntry};
 use std::collections::HashMap;
+use std::future::ready;
 use std::rc::Rc;
-use std::slice;
 use std::time::Duration;
 use tokio::sync::oneshot;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, MissedTickBehavior, interval_at, timeout_at};
 use tracing::debug;
 
-/// Pause between two reviews of a shard's connections. It equals the default lifetime of a cached response.
+/// Interval at which the reviews of a shard's connections begin. It equals the default lifetime of a cached response.
 const REVIEW_EVERY: Duration = if cfg!(test) { Duration::from_millis(100) } else { Duration::from_secs(60) };
 
 /// Maximum number and approximate size of the queued messages that are checked at once.
@@ -141,18 +142,15 @@ impl Shard {
         permissions.has_subscribe_rules() && conn.subscriptions.filters.iter().any(|text| is_revoked(text))
     }
 
-    /// Reviews one connection at a time, so that each shard has at most one request in flight.
+    /// Reviews the connections that have subscriptions about which a service decides.
     pub(super) async fn review_loop(self: Rc<Self>) {
-        loop {
-            tokio::time::sleep(REVIEW_EVERY).await;
-            let has_any = |conn: &Conn| {
-                conn.has_service() && conn.rare.as_ref().is_some_and(|rare| !rare.remembered.0.is_empty())
-            };
+        let has_any =
+            |conn: &Conn| conn.has_service() && conn.rare.as_ref().is_some_and(|rare| !rare.remembered.0.is_empty());
+        let list = || {
             let conns = self.connections().into_iter().filter(|conn| has_any(&conn.borrow()));
-            for me in conns.map(|conn| conn.borrow().me).collect::<Vec<_>>() {
-                self.review(me).await;
-            }
-        }
+            conns.map(|conn| conn.borrow().me).collect::<Vec<_>>()
+        };
+        review_regularly(list, |me| self.review(me)).await;
     }
 
     /// Removes the subscriptions that the service denies, and then disconnects the client. A failure of the service
@@ -164,14 +162,12 @@ impl Shard {
             Some((conn.identity.principal.clone()?, entries))
         });
         let Some((client, entries)) = found else { return };
-        let mut has_withdrawn = false;
-        for entry in entries {
-            if ask_subscriptions(&client, slice::from_ref(&entry)).await == [Ruling::Denied] {
-                has_withdrawn |= self.withdraw(me, entry.filter).await;
-            }
-            // Cached responses never make this task wait.
-            tokio::task::coop::consume_budget().await;
-        }
+        let client = &client;
+        let reviews = stream::iter(entries).map(|entry: SubscribeEntry| async move {
+            is_now_denied(client, &entry).await && self.withdraw(me, entry.filter).await
+        });
+        let has_withdrawn =
+            reviews.buffer_unordered(Answers::REVIEWS_MAX).fold(false, |any, it| ready(any || it)).await;
         if has_withdrawn && let Some(conn) = self.find(me) {
             let event = conn.borrow_mut().subscription_is_withdrawn();
             self.dispatch_to(&conn, event);
@@ -279,6 +275,30 @@ impl Shard {
     }
 }
 
+/// Reviews all items of a list at a fixed interval, enough of them at once to use all requests that reviews may have.
+/// A round that takes longer than the interval delays the next one.
+async fn review_regularly<T, F: Future<Output = ()>>(list: impl Fn() -> Vec<T>, review: impl Fn(T) -> F) {
+    let mut rounds = interval_at(Instant::now() + REVIEW_EVERY, REVIEW_EVERY);
+    rounds.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    loop {
+        rounds.tick().await;
+        stream::iter(list()).for_each_concurrent(Answers::REVIEWS_MAX, &review).await;
+    }
+}
+
+/// Returns whether the service denies a subscription that a connected client has.
+async fn is_now_denied(client: &Principal, entry: &SubscribeEntry) -> bool {
+    let Some(answers) = client.answers() else { return false };
+    // Cached responses never make this task wait.
+    tokio::task::coop::consume_budget().await;
+    for action in subscribing(entry) {
+        if answers.review(client, &action).await == Ruling::Denied {
+            return true;
+        }
+    }
+    false
+}
+
 /// Removal of subscriptions from a persistent session that no client is reading.
 struct Withdrawal<'a> {
     shard: &'a Shard,
@@ -345,6 +365,7 @@ fn any_matches(filters: &[SubscriptionFilter], topic: &TopicName) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use super::review_regularly;
     use crate::records::counters;
     use crate::shard::detach_test::with_will;
     use crate::testing::{Cluster, Device, Fate, clean, persistent, publish, until};
@@ -357,9 +378,11 @@ mod tests {
     };
     use mqtt_codec::{Connect, Packet, ReasonCode, Version};
     use retain_store::RetainConfig;
+    use std::cell::RefCell;
     use std::sync::Arc;
     use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
     use std::time::Duration;
+    use tokio::time::{Instant, timeout};
 
     /// Service that allows everything, until it is told to deny subscriptions to `secret`.
     #[derive(Default)]
@@ -651,5 +674,23 @@ mod tests {
         policy.fails.store(false, Ordering::Relaxed);
         device.publish(publish("secret", "still here", QoS::AtLeastOnce, 1)).await;
         assert_eq!(device.payload().await, "still here");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn reviews_run_concurrently_and_begin_at_a_fixed_interval() {
+        // The interval is 100 ms, and each 16 connections take 20 ms.
+        for (connections, expected) in [(48_usize, vec![160, 260, 360]), (96, vec![220, 340])] {
+            let (begun, ends) = (Instant::now(), RefCell::new(Vec::<u128>::new()));
+            let ends = &ends;
+            let review = |number: usize| async move {
+                tokio::time::sleep(Duration::from_millis(20)).await;
+                if number == connections {
+                    ends.borrow_mut().push(begun.elapsed().as_millis() / 10 * 10);
+                }
+            };
+            let rounds = review_regularly(|| (1..=connections).collect::<Vec<_>>(), review);
+            assert!(timeout(Duration::from_millis(390), rounds).await.is_err());
+            assert_eq!(ends.take(), expected);
+        }
     }
 }
