@@ -104,6 +104,8 @@ impl Shard {
             if let Some(routed) = routed.take_if(|_| waiting_will.is_some()) {
                 drop(routed.await);
             }
+            // Another thread publishes the will.
+            shard.send_commands();
             let detach = Detach { inbox: inbox.clone(), version, expiry_secs, will };
             detach::detach(&node, detach, || shard.release_after(routed, me, claimed)).await;
             if let Some(has_disconnected) = has_disconnected
@@ -119,6 +121,8 @@ impl Shard {
     /// the client's next connection.
     fn release_after(self: &Rc<Self>, routed: Option<oneshot::Receiver<()>>, me: SessionRef, id: Option<ClientKey>) {
         let Some(routed) = routed else {
+            // The next connection may be on another shard, which does not wait for this one's next flush.
+            self.send_commands();
             if let Some(id) = id {
                 self.node.release(&id, me);
             }
@@ -233,5 +237,21 @@ impl Shard {
         if !routes.is_empty() {
             drop(self.node.routes.remove(&conn.identity.tenant.id, routes));
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::delivery::mailbox::ShardCommand;
+    use crate::testing::Cluster;
+
+    #[tokio::test]
+    async fn a_released_session_leaves_no_command_for_another_shard_behind() {
+        let cluster = Cluster::start(1).await;
+        let shard = Shard::new(0, Arc::clone(&cluster.members[0].node));
+        shard.outgoing.commands.borrow_mut()[1].push(ShardCommand::Barrier(oneshot::channel().0));
+        shard.release_after(None, SessionRef { shard: 0, slot: 0, generation: 0 }, None);
+        assert!(!shard.outgoing.is_ready());
     }
 }

@@ -108,7 +108,8 @@ impl Shard {
         }
     }
 
-    fn send_commands(&self) {
+    /// Sends all messages for other shards at once.
+    pub(super) fn send_commands(&self) {
         for (shard, commands) in self.outgoing.commands.borrow_mut().iter_mut().enumerate() {
             if !commands.is_empty()
                 && let Some(handle) = self.node.shards.get(shard)
