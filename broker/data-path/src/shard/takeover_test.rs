@@ -90,6 +90,8 @@ async fn a_waiting_message_does_not_arrive_after_the_connack_of_the_next_connect
     let check = async |connect: Connect| {
         let mut paused = Paused::after(connect.clone(), [message("old")]).await;
         let mut newer = paused.cluster.connect(0, connect).await;
+        // The takeover does not wait for a stalled shard, which may not know of it yet.
+        paused.cluster.members[0].node.shards_have_delivered().await;
         paused.permits.add_permits(1);
         // On a busy machine, the request to the service may time out first.
         let denied = || paused.cluster.members[0].node.metrics.node().denied.get(counters::denied_publish(false));
@@ -121,7 +123,9 @@ async fn a_takeover_delivers_the_messages_behind_a_check_and_obeys_their_disconn
     until("the older connection has ended", || member.node.inbox.stats().attached == 0).await;
     paused.permits.add_permits(1);
     assert!(matches!(newer.answer().await, Some(Packet::ConnAck(_))));
-    // On a busy machine, the takeover may stop waiting.
+    // On a busy machine, the takeover may stop waiting. The CONNACK then precedes the outcome of the messages.
+    let sent = || member.node.tenants.find(&TenantId::default()).meter.sum(|it| &it.sent);
+    until("each message is sent or dropped", || sent() + dropped(&paused.cluster) >= 3).await;
     let (got, lost) = (payloads(&paused.cluster, &mut paused.watcher).await, dropped(&paused.cluster) as usize);
     assert_eq!(got, ["a", "b", "c"][..3 - lost]);
 }
