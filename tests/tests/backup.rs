@@ -763,10 +763,13 @@ fn a_backup_without_quorum_reads_all_survivors_and_names_the_ranges_that_it_lack
     lost.iter().try_for_each(|node| cluster.kill(*node))?;
     let kept = (8..16).filter(|range| left.iter().any(|node| has(*node, *range))).count();
     let create = ["backup", "create", &file, "--without-quorum"];
-    let (code, text) = match cluster.run(left[0], &create)? {
-        (Some(1), why) if why.contains("has more recent") => cluster.run(left[1], &create)?,
-        outcome => outcome,
-    };
+    let (mut turn, mut code, mut text) = (0, None, String::new());
+    // A store that still has quorum goes on changing, so a slow node can fall behind again.
+    wait_until("the most recent node is asked", LIMIT, || {
+        (code, text) = cluster.run(left[turn % left.len()], &create)?;
+        turn += 1;
+        Ok(!text.contains("has more recent"))
+    })?;
     assert!(code == Some(0) && text.contains(&format!("backed up {kept} sessions")), "{kept}: {text}");
     assert!(text.contains(&format!("in {} session range", 8 - kept)) && text.contains(" (8"), "{text}");
 
