@@ -413,7 +413,7 @@ pub fn advice(cause: &str) -> &'static str {
         "not_authorized" | "will_not_authorized" => "Check allowAnonymous and the access rules in auth.aclFile.",
         "client_identifier_not_valid" => "Give the client a valid client id that no other client uses.",
         "banned" => "Remove the ban if it is no longer needed.",
-        "node_away" => "Check the network between the nodes.",
+        "node_away" => "Check the network between the nodes. Use QoS 1 if messages must outlast a reconnect.",
         "route_lost" => "Recover all stores together, with `hermod recover` and without `--store`.",
         "unavailable" => "Start the nodes that don't answer: a majority of the copies of each store must work.",
         "server_unavailable" => {

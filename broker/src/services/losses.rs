@@ -174,6 +174,7 @@ fn lost_because(cause: &str) -> &'static str {
         "expired" => "the messages expired before their delivery",
         "packet_too_large" => "the messages are larger than the Maximum Packet Size of the client",
         "session_ended" => "the session ended while the messages were waiting",
+        "node_away" => "the messages have QoS 0, and an earlier connection may have sent them already",
         "not_authorized" => "access rules don't let the client receive the messages",
         "topic_invalid" => "the topics of the messages contain control characters, at which some clients disconnect",
         _ => "see the metric hermod_messages_dropped_total",

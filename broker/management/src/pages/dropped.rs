@@ -105,7 +105,7 @@ fn in_words(cause: &str) -> &'static str {
         "session_ended" => "The session ended with messages still queued",
         "packet_too_large" => "The message was larger than the client accepts",
         "topic_invalid" => "The topic contains a control character",
-        "node_away" => "Another node did not accept the message in time",
+        "node_away" => "Another node did not accept the message in time, or a reconnect skipped it (QoS 0)",
         "route_lost" => "A recovery had lost the route to the session",
         "unavailable" => "A store could not save the message, or its publisher was disconnected first",
         "persistent_fanout" | "group_fanout" => "The message had too many receivers",
