@@ -553,6 +553,19 @@ fn a_part_of_a_backup_goes_to_one_tenant_only() -> io::Result<()> {
     let (_, text) = node.run(&["restore", &file, "--only", "retained"])?;
     assert_eq!(counts(), [1, 1, 0]);
     assert!(text.contains("\"other\"") && text.contains("--tenant"), "{text}");
+
+    let warns = |file: &str| {
+        let done = node.command(&["restore", file, "--tenant", "acme"])?.output()?;
+        assert!(done.status.success(), "{done:?}");
+        io::Result::Ok(String::from_utf8_lossy(&done.stderr).contains("belongs to the earlier tenant"))
+    };
+    assert!(node.run(&["tenant", "delete", "acme", "--yes"])?.0);
+    assert!(!warns(&file)?, "the name is not in use again");
+    assert!(node.run(&["tenant", "unset", "acme", "Enabled"])?.0);
+    assert!(warns(&file)?);
+    let newer = node.scratch().join("newer.backup").display().to_string();
+    assert!(node.run(&["backup", "create", &newer])?.0);
+    assert!(!warns(&newer)?, "the backup was made after the deletion");
     Ok(())
 }
 

@@ -1,13 +1,13 @@
-//! Tells a restore or an import that its tenant was deleted while it ran (P13).
+//! Tells a restore or an import that its tenant was deleted while it ran (P13), or since its backup.
 //!
 //! A writer compares the deletions after each write with those at its start. If none is new, any later deletion begins
 //! after the write, and so removes its data.
 
 use super::deleted_data::is_record;
-use super::editor::DELETED;
-use base_types::TenantId;
+use super::editor::{DELETED, REUSED, deletion_of};
+use base_types::{TenantId, WallMs};
 use management::AskError;
-use metadata_store::{Key, Row, Scope, Store, Table, Version};
+use metadata_store::{Key, Row, Scope, Store, Table, Version, View};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
@@ -44,4 +44,15 @@ impl Deletions {
             None => Ok(()),
         }
     }
+}
+
+/// Returns whether a tenant was deleted after `moment`, and its name was enabled again.
+pub(crate) fn is_reused_since(view: &View, tenant: &str, moment: WallMs) -> bool {
+    // The record has the time of the deletion, because nothing else writes it.
+    view.cached(&Scope::Table(Table::Deletions)).iter().any(|(key, record)| {
+        is_record(key)
+            && key.tenant.as_str() == tenant
+            && record.changed > moment
+            && view.cached_row(&deletion_of(&key.tenant)).is_some_and(|row| row.value == REUSED)
+    })
 }

@@ -94,6 +94,9 @@ pub struct Restore {
     pub run: String,
     /// Whether the same restore was interrupted, and continues.
     pub goes_on: bool,
+    /// Warning that the tenant was deleted after the backup was made, and its name was enabled again.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub warning: Option<String>,
 }
 
 /// Data that a restore has added to the cluster.

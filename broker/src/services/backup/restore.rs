@@ -7,7 +7,7 @@ use super::convert::session;
 use super::{Backups, commit_everywhere, random_number};
 use crate::cluster::SharedSettings;
 use crate::services::bridges::Bridges;
-use crate::services::deletions::Deletions;
+use crate::services::deletions::{Deletions, is_reused_since};
 use crate::services::errors::{not_agreed, not_retained};
 use backup_file::{Record, SettingKind, StoredWill, fits, records};
 use base_types::{ClientKey, Message, TenantId, WallMs};
@@ -20,7 +20,7 @@ use inbox_store::{Added, DueWill, ImportedSession, WillHandling};
 use management::AskError;
 use management::Condition;
 use management::model::{Restore, RestoreEnd, Restored, ToRestore};
-use management::words::{count, list};
+use management::words::{count, list, shell};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
@@ -29,7 +29,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use stream_api::{Piece, Stage, StreamView};
 use tokio_util::sync::CancellationToken;
-use tracing::debug;
+use tracing::{debug, warn};
 
 /// Name of the shared setting with the full restore in progress. A partial one is named `restore/TENANT`.
 const RESTORE: &str = "restore";
@@ -274,8 +274,26 @@ impl Backups {
             && progress.deletions.as_ref().is_some_and(|earlier| deletions.refuse_new(earlier, "restore").is_err());
         let goes_on = progress.run != fresh && !is_undone;
         let run = if goes_on { progress.run.clone() } else { fresh };
+        let warning = self.warn_of_reuse(&progress);
         self.note_restore(Progress { run: run.clone(), deletions: Some(deletions), ..progress }).await?;
-        Ok(Restore { run, goes_on })
+        Ok(Restore { run, goes_on, warning })
+    }
+
+    /// Logs and returns a warning if a partial restore may give the data of a deleted tenant to a new one.
+    fn warn_of_reuse(&self, progress: &Progress) -> Option<String> {
+        let tenant = progress.tenant();
+        if progress.is_whole() || !is_reused_since(self.store.view(), &tenant, WallMs(progress.wanted.at_millis)) {
+            return None;
+        }
+        let warning = format!(
+            "the tenant {tenant:?} was deleted after this backup was made, and its name was enabled again, so the \
+             restored data belongs to the earlier tenant. If the name now belongs to someone else, remove the restored \
+             data, users and tokens, or run `hermod tenant delete {}` and restore a backup of the new tenant from \
+             before this restore",
+            shell(&tenant)
+        );
+        warn!(tenant = tenant.as_str(), backup = progress.wanted.backup.as_str(), "{warning}");
+        Some(warning)
     }
 
     /// Returns whether the cluster has only what clients have stored after the moment `backup`, because they were back

@@ -228,7 +228,10 @@ fn refuse_configured_bridges(node: &Node) -> Result<(), CliError> {
 
 /// Begins a restore, and returns its number.
 fn begin(node: &Node, wanted: &ToRestore) -> Result<String, CliError> {
-    let Restore { run, goes_on } = read(node.post("/api/v1/restore", &json!(wanted))?)?;
+    let Restore { run, goes_on, warning } = read(node.post("/api/v1/restore", &json!(wanted))?)?;
+    if let Some(warning) = warning {
+        output::warn(warning);
+    }
     if goes_on {
         output::note("this restore was interrupted before; it continues");
     }
