@@ -269,6 +269,6 @@ impl<'a> Proposer<'a> {
             Failed::Refused(Refusal::NotLeader(hint)) => hint.filter(|(leader, _)| *leader != self.replica.id),
             _ => None,
         };
-        self.resend.try_again();
+        self.resend.refused_elsewhere();
     }
 }

@@ -139,7 +139,7 @@ impl<'a> RemoteProposer<'a> {
                 };
                 self.client.remote.is_wrong(leader, next);
                 self.answers = FuturesOrdered::new();
-                self.resend.try_again();
+                self.resend.refused_elsewhere();
             }
         }
     }

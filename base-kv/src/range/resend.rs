@@ -25,6 +25,8 @@ pub(super) struct Resend {
     /// again.
     pub(super) again: Option<Instant>,
     backoff: Duration,
+    /// Whether a replica has just refused an entry, and it is not the first refusal since an entry got its outcome.
+    is_refused_again: bool,
     /// Time at which an entry last got its outcome, or all entries were last sent again. If no entry gets its outcome
     /// for `quiet`, the entries are sent again.
     moved: Instant,
@@ -43,6 +45,7 @@ impl Resend {
             sent: Instant::now(),
             again: None,
             backoff: BACKOFF.0,
+            is_refused_again: false,
             moved: Instant::now(),
             quiet,
             doubts: 0,
@@ -77,8 +80,10 @@ impl Resend {
         if progress.gap || refused {
             self.try_again();
         }
+        // During a handover, the old and the new leader name each other, so only the first redirect skips the pause.
+        let must_pause = std::mem::take(&mut self.is_refused_again);
         if has_new_leader {
-            (self.cursor, self.again) = (0, None);
+            (self.cursor, self.again) = (0, self.again.filter(|_| must_pause));
         }
         if self.again.is_some_and(|at| at <= Instant::now()) {
             (self.cursor, self.again) = (0, None);
@@ -120,8 +125,14 @@ impl Resend {
         is_quiet
     }
 
+    /// Records that another node has not accepted an entry. It may have named a different leader.
+    pub(super) fn refused_elsewhere(&mut self) {
+        self.is_refused_again = self.backoff > BACKOFF.0;
+        self.try_again();
+    }
+
     /// Sends all entries without an outcome again after a pause.
-    pub(super) fn try_again(&mut self) {
+    fn try_again(&mut self) {
         if self.again.is_none() {
             self.again = Some(Instant::now() + self.backoff);
             self.backoff = (self.backoff * 2).min(BACKOFF.1);
@@ -134,5 +145,24 @@ impl Resend {
             Some(again) => tokio::time::sleep_until(again).await,
             None => std::future::pending().await,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn only_the_first_redirect_to_another_leader_skips_the_pause() {
+        let (config, progress) = (KvConfig::default(), Progress { series: 0, unsettled: 1, settled: 0, gap: false });
+        let mut resend = Resend::new(&config);
+        for pauses in [false, true] {
+            resend.refused_elsewhere();
+            resend.follow(&progress, false, true, &config);
+            assert_eq!(resend.again.is_some(), pauses);
+        }
+        // An election has ended.
+        resend.follow(&progress, false, true, &config);
+        assert_eq!(resend.again, None);
     }
 }
