@@ -76,7 +76,7 @@ impl Step {
 
     /// Returns whether the nodes must ask an HTTP service.
     pub(super) fn needs_service(&self) -> bool {
-        self.get("by") == "service" || self.get("writes") == "awaiting-service"
+        matches!(self.get("by"), "service" | "disconnect") || self.get("writes") == "awaiting-service"
     }
 }
 
@@ -174,7 +174,7 @@ pub(super) static KINDS: &[Kind] = &[
         revocations::deny_subscription,
         &[("by", &["rules", "service", "rules-after-crash"])],
     ),
-    action("deny-will", Access, revocations::deny_will, &[]),
+    action("deny-will", Access, revocations::deny_will, &[("by", &["rules", "disconnect"])]),
     action("remove-worker", Access, revocations::remove_worker, &[]),
     action(
         "deny-worker",

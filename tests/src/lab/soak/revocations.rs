@@ -282,6 +282,9 @@ pub(super) fn deny_subscription(site: &mut Site<'_>) -> io::Result<()> {
 pub(super) fn deny_will(site: &mut Site<'_>) -> io::Result<()> {
     const DELAY: u32 = 3;
     const RULES: &str = "rules: [{deny: publish, topics: last/removed}, {allow: all, topics: ['#', '$stream/#']}]";
+    if site.step.is("by", "disconnect") {
+        return site.without_fault(super::service::disconnect_during_check);
+    }
     site.without_fault(|site| {
         let (tenant, node) = (site.fresh_name(), site.draw_working()?);
         let (mqtt, file) = (site.cluster.mqtt(node), site.cluster.directory().join("acl.yml"));

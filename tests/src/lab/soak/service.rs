@@ -1,13 +1,13 @@
 //! Mock of an HTTP service that authenticates and authorizes clients. Neither its outage nor a late response may let a
-//! client do what it no longer may (P8, P13).
+//! client do what it no longer may (P8, P13), or lose its last packets (P7).
 
 use super::revocations::{publish, read, require_nothing, subscribe};
 use super::site::{Site, TIMEOUT};
 use super::tenants::{PASSWORD, add_user, ask, topics};
 use crate::lab::findings::Breach;
 use crate::login_service::login_service_at;
-use crate::wire::{Connect, Level};
-use crate::{Client, wait_until};
+use crate::wire::{self, Connect, Level, Will};
+use crate::{Client, http_get, wait_until};
 use serde_json::{Value, json};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -19,6 +19,8 @@ use std::time::{Duration, Instant};
 const USER: &str = "guest";
 /// Time after which a node no longer waits for a response.
 const DEADLINE: Duration = Duration::from_secs(5);
+/// Number of messages that a device sends together with its DISCONNECT.
+const LAST_MESSAGES: usize = 3;
 
 /// Handle of the service, which allows its user everything unless a step disturbs it.
 #[derive(Clone, Default)]
@@ -177,4 +179,65 @@ fn hold_messages(
     site.note(format!("  the service allows the messages of {tenant} after {:.1?}", start.elapsed()));
     // Nothing acknowledges these messages. If a slow node stores one later, the step only misses the violation.
     site.pass(Duration::from_secs(1))
+}
+
+/// Reconnects a device whose QoS 0 messages and DISCONNECT wait for the service. Its will must not be published, and
+/// each message must be stored or counted. A takeover stops waiting for a slow commit, so an election can publish the
+/// will. The step therefore tries again with another device, and fails only if none succeeds.
+pub(super) fn disconnect_during_check(site: &mut Site<'_>) -> io::Result<()> {
+    let (tenant, mut round) = (site.fresh_name(), 0);
+    add_user(site, &tenant)?;
+    site.require(Breach::Silent, TIMEOUT, |site| {
+        round += 1;
+        let (id, node) = (format!("device-{round}"), site.draw_working()?);
+        let (mqtt, api) = (site.cluster.mqtt(node), site.cluster.api(node));
+        let before = site.retry(move |_, _| dropped_as_unavailable(api))?;
+        let (service, name, device) = (site.service.clone(), tenant.clone(), id.clone());
+        let reconnected = site.beside_clients(TIMEOUT, move || reconnect(&service, mqtt, &name, &device))?;
+        site.service.hold(false);
+        if let Err(error) = reconnected {
+            return Ok(Some(format!("{id} can't reconnect while its messages wait for the service: {error}")));
+        }
+        // Nothing acknowledges the messages, so each round gives a slow node more time.
+        site.pass(Duration::from_secs(1 + round))?;
+        let stored = topics(site, &tenant, "retained")?;
+        let counted = site.retry(move |_, _| dropped_as_unavailable(api))?.saturating_sub(before);
+        let missing = (0..LAST_MESSAGES).filter(|number| !stored.contains(&format!("{id}/{number}"))).count();
+        let has_will = stored.contains(&format!("{id}/will"));
+        let will = if has_will { "published" } else { "discarded" };
+        let outcome = format!(
+            "after a DISCONNECT that waited for the service, the will of {id} is {will}, {missing} messages are \
+             missing, and {counted} are counted"
+        );
+        site.note(format!("  {outcome}"));
+        Ok((has_will || missing > counted).then_some(outcome))
+    })?;
+    site.insist(&["tenant", "delete", &tenant, "--yes"])
+}
+
+/// Sends retained messages and DISCONNECT, and connects again while the service holds back its first response.
+fn reconnect(service: &Service, mqtt: SocketAddr, tenant: &str, id: &str) -> io::Result<()> {
+    let (connect, topic) = (Connect::clean(Level::V5, id), format!("{id}/will"));
+    let will = Some(Will { topic: &topic, payload: "crashed", delay: 0 });
+    let mut device = login(mqtt, tenant, Connect { will, retains_will: true, ..connect })?;
+    let mut packets = Vec::new();
+    for number in 0..LAST_MESSAGES {
+        let topic = format!("{id}/{number}");
+        let message =
+            wire::Publish { dup: false, qos: 0, retain: true, packet_id: 0, topic: topic.as_bytes(), payload: b"last" };
+        wire::publish(&mut packets, Level::V5, &message);
+    }
+    packets.extend([0xe0, 0]);
+    service.hold(true);
+    // With a single write, the request to the service shows that the DISCONNECT has arrived too.
+    device.send(&packets)?;
+    wait_until("the node asks the service", DEADLINE, || Ok(service.disturbed() > 0))?;
+    login(mqtt, tenant, connect).map(drop)
+}
+
+/// Returns the number of messages that a node has dropped with the cause `unavailable`.
+fn dropped_as_unavailable(api: SocketAddr) -> io::Result<usize> {
+    let (_, metrics) = http_get(api, "/metrics", TIMEOUT)?;
+    let counter = "hermod_messages_dropped_total{cause=\"unavailable\"} ";
+    metrics.lines().find_map(|line| line.strip_prefix(counter)).unwrap_or("0").parse().map_err(io::Error::other)
 }
