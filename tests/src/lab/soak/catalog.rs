@@ -195,7 +195,7 @@ pub(super) static KINDS: &[Kind] = &[
         "restore-stream",
         Streams,
         streams::restore,
-        &[("pipe", &["whole", "broken"]), ("command", &["create", "delete"]), HOW],
+        &[("pipe", &["whole", "broken"]), ("command", &["create", "delete"]), ("names", &["short", "long"]), HOW],
     ),
     action(
         "fill-queue",

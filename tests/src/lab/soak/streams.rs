@@ -4,7 +4,7 @@ use super::accounting::{Ledger, SETTLES};
 use super::disasters::{Recovered, recover_cut_off};
 use super::honesty::is_all_well;
 use super::site::{CLIENTS, RUN, Site, TIMEOUT};
-use super::tenants::{login, request};
+use super::tenants::{ask, login, request, topics};
 use crate::lab::cluster::Range;
 use crate::lab::findings::Breach;
 use crate::lab::load::partition_id;
@@ -224,6 +224,9 @@ pub(super) fn fill(site: &mut Site<'_>) -> io::Result<()> {
 /// Deletes a stream, and restores it from a pipe. If the pipe breaks, the operator gives up the old messages and
 /// creates the stream again.
 pub(super) fn restore(site: &mut Site<'_>) -> io::Result<()> {
+    if site.step.is("names", "long") {
+        return site.without_fault(restore_long_names);
+    }
     site.without_fault(|site| {
         let mut ledger = Ledger::open(site)?;
         let (tenant, breaks) = (ledger.tenant.clone(), site.step.is("pipe", "broken"));
@@ -257,4 +260,33 @@ pub(super) fn restore(site: &mut Site<'_>) -> io::Result<()> {
         ledger.collect(site, GROUP, "the restore of a stream")?;
         ledger.close(site)
     })
+}
+
+/// Restores two streams beside the live ones. Their names differ only in the part for which the name of a copy has no
+/// room, but each must get its own copy.
+fn restore_long_names(site: &mut Site<'_>) -> io::Result<()> {
+    let mut ledger = Ledger::open(site)?;
+    let (tenant, file, mut sent) = (ledger.tenant.clone(), site.fresh_file(), Vec::new());
+    for topic in ["orders", "alarms"] {
+        let name = format!("{}-{topic}", "x".repeat(55));
+        site.insist(&["stream", "create", &name, topic, "--max-size", "1MB", "--tenant", &tenant])?;
+        sent.push((topic, ledger.publish(site, topic, 10, 16)?));
+    }
+    site.insist(&["backup", "create", &file, "--tenant", &tenant])?;
+    site.insist(&["restore", &file, "--only", "streams:x*", "--tenant", &tenant])?;
+    site.require(Breach::Lost, SETTLES, |site| {
+        let list = ask(site, format!("GET /api/v1/streams?tenant={tenant}"), Value::Null)?;
+        let names = list.as_array().into_iter().flatten().filter_map(|stream| stream["name"].as_str());
+        let mut copies = Vec::new();
+        for name in names.filter(|name| name.contains("-restored")) {
+            copies.push(topics(site, &tenant, &format!("streams/{name}/messages"))?);
+        }
+        // A copy may also have messages that were not acknowledged.
+        let is_restored = |&(topic, count): &(&str, usize)| {
+            copies.iter().any(|copy| copy.len() >= count && copy.iter().all(|it| it == topic))
+        };
+        Ok((!sent.iter().all(is_restored))
+            .then(|| format!("streams with long names had the messages {sent:?}, but their copies have {copies:?}")))
+    })?;
+    ledger.close(site)
 }
