@@ -5,7 +5,7 @@ use super::ask::{ask, publishing};
 use super::connection::Conn;
 use super::detach::WillTarget;
 use super::pass_on::PassingOn;
-use super::review::Review;
+use super::review::{Precheck, Review};
 use super::takeover::{TAKEOVER_WAIT, taken_over};
 use crate::delivery::confirmation::FRESH_WAIT;
 use crate::delivery::connections::{Announcement, ClientConnection, ConnectionNumber};
@@ -68,15 +68,14 @@ impl Attachment {
 }
 
 /// Responses of the authorization service that can refuse a CONNECT before it has any effect.
-#[derive(Clone, Copy)]
 struct Rulings {
     will: Ruling,
-    /// Whether the service failed to decide about a subscription of the session that the client resumes.
-    has_undecided_subscription: bool,
+    /// `None` unless the client resumes a session whose subscriptions this node could read.
+    precheck: Option<Precheck>,
 }
 
 impl Rulings {
-    const ALLOWED: Self = Self { will: Ruling::Allowed, has_undecided_subscription: false };
+    const ALLOWED: Self = Self { will: Ruling::Allowed, precheck: None };
 }
 
 /// Result of registering the client id for a connection.
@@ -177,16 +176,16 @@ impl Shard {
                 Some((client, will)) => ask(&client, &[will]).await.pop().unwrap_or(Ruling::Denied),
                 None => Ruling::Allowed,
             };
-            let has_undecided_subscription = match resuming.filter(|_| will == Ruling::Allowed) {
-                Some(client) => Box::pin(shard.has_undecided_subscription(&client, &id)).await,
-                None => false,
+            let precheck = match resuming.filter(|_| will == Ruling::Allowed) {
+                Some(client) => Box::pin(shard.precheck(&client, &id)).await,
+                None => None,
             };
             if let Some(user) = user
                 && let Err(error) = shard.confirm_before_claim(me, &user, &id).await
             {
                 return shard.finish_attach(me, id, false, Err(error));
             }
-            shard.take_session_later(me, id, request, Rulings { will, has_undecided_subscription }, None);
+            shard.take_session_later(me, id, request, Rulings { will, precheck }, None);
         });
         Vec::new()
     }
@@ -280,7 +279,7 @@ impl Shard {
             conn.abort();
             return Vec::new();
         }
-        let claimed = match self.claim(conn, &id, &request, rulings, recount) {
+        let claimed = match self.claim(conn, &id, &request, &rulings, recount) {
             Ok(claimed) => claimed,
             Err(Unclaimed::Refused(reason)) => return vec![Event::Attached(Err(reason))],
             Err(Unclaimed::NeedsRecount) => {
@@ -295,7 +294,8 @@ impl Shard {
         let ends_with_connection = request.expiry_secs == 0;
         let limits = conn.identity.bridge.as_ref().map(|bridge| bridge.queue);
         let limits = limits.unwrap_or_else(|| self.node.tenants.settings(&id.tenant).queue_limits());
-        let mut opening = Box::pin(Rc::clone(self).open_session(conn.me, id.clone(), request, claimed, limits));
+        let opening = Rc::clone(self).open_session(conn.me, id.clone(), request, claimed, limits, rulings.precheck);
+        let mut opening = Box::pin(opening);
         if let Some(result) = (&mut opening).now_or_never() {
             return self.attached(conn, id, ends_with_connection, result);
         }
@@ -325,6 +325,7 @@ impl Shard {
         request: AttachRequest,
         claimed: Claimed,
         limits: QueueLimits,
+        precheck: Option<Precheck>,
     ) -> Result<Opened, AttachError> {
         let Claimed { admission, owner, adopts, rules, stamp, announcement, older, reviewed } = claimed;
         let waits = older.is_some() || announcement.is_some();
@@ -388,7 +389,7 @@ impl Shard {
         // now does not keep the client from connecting.
         drop(tokio::time::timeout(TAKEOVER_WAIT, self.node.inbox.wills_are_out(&id)).await);
         let review = match reviewed.filter(|_| !attached.subscriptions.is_empty()) {
-            Some(client) => Box::pin(self.review_stored(me, &client, &id, &mut attached)).await,
+            Some(client) => Box::pin(self.review_stored(me, &client, &id, &mut attached, precheck)).await,
             None => Review::Passed,
         };
         Ok(Opened { attached, review })
@@ -421,7 +422,7 @@ impl Shard {
         conn: &mut Conn,
         id: &ClientKey,
         request: &AttachRequest,
-        rulings: Rulings,
+        rulings: &Rulings,
         recount: Option<Recount>,
     ) -> Result<Claimed, Unclaimed> {
         if id.client.is_bridge() && conn.identity.bridge.is_none() {
@@ -443,7 +444,7 @@ impl Shard {
             conn.report.refusal = Some(Reason::WillUndecided);
             return Err(ReasonCode::ServerUnavailable.into());
         }
-        if rulings.has_undecided_subscription {
+        if rulings.precheck.as_ref().is_some_and(Precheck::has_undecided) {
             conn.report.refusal = Some(Reason::SubscriptionUndecided);
             return Err(ReasonCode::ServerUnavailable.into());
         }

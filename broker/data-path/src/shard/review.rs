@@ -26,6 +26,9 @@ use tracing::debug;
 /// Interval at which the reviews of a shard's connections begin. It equals the default lifetime of a cached response.
 const REVIEW_EVERY: Duration = if cfg!(test) { Duration::from_millis(100) } else { Duration::from_secs(60) };
 
+/// Time for which the rulings of a [`Precheck`] are valid. It covers a takeover unless that waits for a Raft leader.
+const PRECHECK_LASTS: Duration = Duration::from_secs(10);
+
 /// Maximum number and approximate size of the queued messages that are checked at once.
 const PAGE: usize = 256;
 const PAGE_BYTES: usize = 256 * 1024;
@@ -40,9 +43,39 @@ pub(super) enum Review {
         /// Numbers of the removed QoS 2 messages whose packet ids the client may hold.
         abandoned: Vec<u64>,
     },
-    /// The service has failed for a subscription that [`Shard::has_undecided_subscription`] missed. The takeover has
+    /// The service has failed for a subscription without a valid ruling of [`Shard::precheck`]. The takeover has
     /// cancelled the earlier will, so the client must be accepted with its new will, and then disconnected.
     Undecided,
+}
+
+/// Rulings of the service about the subscriptions that a session had before its takeover.
+pub(super) struct Precheck {
+    /// Rulings by filter and QoS, which is all that the service learns about a subscription.
+    rulings: HashMap<(String, QoS), Ruling>,
+    ends: Instant,
+}
+
+impl Precheck {
+    async fn ask(client: &Principal, entries: &[SubscribeEntry]) -> Self {
+        let rulings = ask_subscriptions(client, entries).await;
+        Self { rulings: entries.iter().map(Self::key).zip(rulings).collect(), ends: Instant::now() + PRECHECK_LASTS }
+    }
+
+    fn key(entry: &SubscribeEntry) -> (String, QoS) {
+        (entry.filter.to_text(), entry.options.qos)
+    }
+
+    pub(super) fn has_undecided(&self) -> bool {
+        self.rulings.values().any(|ruling| *ruling == Ruling::Undecided)
+    }
+}
+
+/// Returns a ruling for each subscription. Asks the service only about those for which `precheck` has no valid one.
+async fn complete(precheck: Option<Precheck>, client: &Principal, entries: &[SubscribeEntry]) -> Vec<Ruling> {
+    let mut known = precheck.filter(|it| Instant::now() < it.ends).map(|it| it.rulings).unwrap_or_default();
+    let missed: Vec<_> = entries.iter().filter(|entry| !known.contains_key(&Precheck::key(entry))).cloned().collect();
+    known.extend(Precheck::ask(client, &missed).await.rulings);
+    entries.iter().map(|entry| known.get(&Precheck::key(entry)).copied().unwrap_or(Ruling::Undecided)).collect()
 }
 
 /// The subscriptions of a connection whose options are needed later, by their text: those that a service decides about,
@@ -198,23 +231,23 @@ impl Shard {
         self.node.events.denied.add(client, counters::SUBSCRIBE, 1, filter);
     }
 
-    /// Returns whether the service fails to decide about a subscription of the session that a client wants to resume.
-    /// This precedes the takeover, which ends the older connection and cancels its will. The check grants nothing: it
-    /// may miss subscriptions, so [`Self::review_stored`] asks about all of them again, normally from the cache.
-    pub(super) async fn has_undecided_subscription(&self, client: &Principal, id: &ClientKey) -> bool {
+    /// Asks the service about the subscriptions of the session that a client wants to resume. This precedes the
+    /// takeover, which ends the older connection and cancels its will. It may miss subscriptions, which are left to
+    /// [`Self::review_stored`].
+    pub(super) async fn precheck(&self, client: &Principal, id: &ClientKey) -> Option<Precheck> {
         let (node, deadline) = (&self.node, Instant::now() + self.node.confirmation.timeout());
         drop(timeout_at(deadline, Box::pin(node.inbox.linearize_range(node.inbox.number_of(id)))).await);
-        let Some(incarnation) = node.inbox.incarnation(id) else { return false };
+        let incarnation = node.inbox.incarnation(id)?;
         if !node.inbox.is_persistent(id) || self.is_stranger(client, id) || node.is_revived(id, incarnation) {
-            return false;
+            return None;
         }
         let stored = timeout_at(deadline, node.inbox.subscriptions_of(id, incarnation)).await;
-        let Ok(Ok(mut stored)) = stored else { return false };
+        let Ok(Ok(mut stored)) = stored else { return None };
         // The ACL removes these subscriptions whatever the service responds.
         let permissions = node.access.permissions(client);
         stored.retain(|(filter, options)| !permissions.revokes(filter, options.qos));
         let entries: Vec<_> = stored.into_iter().map(|(filter, options)| SubscribeEntry { filter, options }).collect();
-        ask_subscriptions(client, &entries).await.contains(&Ruling::Undecided)
+        Some(Precheck::ask(client, &entries).await)
     }
 
     /// Reviews a persistent session before CONNACK, because a device may leave again before the service responds.
@@ -225,12 +258,13 @@ impl Shard {
         client: &Principal,
         id: &ClientKey,
         session: &mut Attached,
+        precheck: Option<Precheck>,
     ) -> Review {
         let Some(version) = session.version else { return Review::Passed };
         let entry =
             |(filter, options): &(SubscriptionFilter, _)| SubscribeEntry { filter: filter.clone(), options: *options };
         let entries: Vec<_> = session.subscriptions.iter().map(entry).collect();
-        let rulings = if client.answers().is_some() { ask_subscriptions(client, &entries).await } else { Vec::new() };
+        let rulings = if client.answers().is_some() { complete(precheck, client, &entries).await } else { Vec::new() };
         let mut permissions = self.node.access.permissions(client);
         if entries.iter().any(|entry| permissions.revokes(&entry.filter, entry.options.qos)) {
             // Stale rules must not remove a subscription.
@@ -365,18 +399,19 @@ fn any_matches(filters: &[SubscriptionFilter], topic: &TopicName) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::review_regularly;
+    use super::{PRECHECK_LASTS, Precheck, complete, review_regularly};
     use crate::records::counters;
     use crate::shard::detach_test::with_will;
     use crate::testing::{Cluster, Device, Fate, clean, persistent, publish, until};
     use async_trait::async_trait;
-    use base_types::{ClientId, ClientKey, QoS, TenantId};
+    use base_types::{ClientId, ClientKey, QoS, SubscriptionFilter, SubscriptionOptions, TenantId};
     use inbox_api::{Detach, WillFate};
     use mqtt_auth::{
-        Access, AccessConfig, Action, Answer, Answers, Ask, ClusterRules, ConnectInfo, Grant, Provider, ProviderError,
-        Rights, UserName, Verdict,
+        Access, AccessConfig, Action, Answer, Answers, Ask, ClusterRules, ConnectInfo, Grant, Principal, Provider,
+        ProviderError, Rights, Ruling, UserName, Verdict,
     };
     use mqtt_codec::{Connect, Packet, ReasonCode, Version};
+    use mqtt_session::SubscribeEntry;
     use retain_store::RetainConfig;
     use std::cell::RefCell;
     use std::sync::Arc;
@@ -392,6 +427,7 @@ mod tests {
         /// Whether the service fails instead of allowing an action.
         fails: AtomicBool,
         failures: AtomicUsize,
+        requests: AtomicUsize,
     }
 
     struct Service(Arc<Policy>);
@@ -399,6 +435,7 @@ mod tests {
     #[async_trait]
     impl Ask for Service {
         async fn ask(&self, _: &TenantId, _: Option<&UserName>, action: &Action) -> Result<Verdict, ProviderError> {
+            self.0.requests.fetch_add(1, Ordering::Relaxed);
             let is_secret = matches!(action, Action::Subscribe { filter, .. } if filter.ends_with("secret"));
             let allow = !(is_secret && self.0.denies.load(Ordering::Relaxed));
             if allow && self.0.fails.load(Ordering::Relaxed) {
@@ -662,6 +699,50 @@ mod tests {
         until("the will is pending", || member.node.inbox.stats().wills == 1).await;
         policy.fails.store(false, Ordering::Relaxed);
         assert_eq!(cluster.connect(0, persistent(Version::V5, "device")).await.payload().await, "a/x");
+    }
+
+    #[tokio::test]
+    async fn a_resume_asks_once_about_each_subscription() {
+        let (cluster, policy) = start_uncached(1).await;
+        subscribe_and_leave(&cluster, "device", &["secret", "open"]).await;
+        // The denial ends the connection, so no periodic review adds requests.
+        policy.denies.store(true, Ordering::Relaxed);
+        policy.requests.store(0, Ordering::Relaxed);
+        resume_denied(&cluster).await;
+        assert_eq!(policy.requests.load(Ordering::Relaxed), 2);
+    }
+
+    #[tokio::test]
+    async fn a_failure_of_the_service_during_the_takeover_does_not_end_an_authorized_resume() {
+        let (cluster, policy) = start_uncached(1).await;
+        let member = &cluster.members[0];
+        subscribe_and_leave(&cluster, "device", &["open"]).await;
+        publish_all(&cluster, &["open"]).await;
+        member.to_inboxes.doom("device", Fate::Late);
+        let mut device = Device::begin(member.at, persistent(Version::V5, "device")).await;
+        until("the client waits for its session", || member.to_inboxes.has_come()).await;
+        policy.fails.store(true, Ordering::Relaxed);
+        member.to_inboxes.release().await;
+        assert!(matches!(device.read().await, Some(Packet::ConnAck(ack)) if ack.session_present));
+        assert_eq!(device.payload().await, "open");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_ruling_of_the_precheck_applies_only_to_its_filter_and_qos_and_expires() {
+        let entry = |filter: &str, qos| SubscribeEntry {
+            filter: SubscriptionFilter::parse(&filter.into()).unwrap(),
+            options: SubscriptionOptions { qos, ..SubscriptionOptions::default() },
+        };
+        let entries = [entry("b", QoS::AtLeastOnce), entry("a", QoS::ExactlyOnce), entry("a", QoS::AtLeastOnce)];
+        // This client has no service, so each new question is allowed.
+        let client =
+            Principal { tenant: TenantId::default(), user: None, client: key("device").client, accepted: None };
+        for (wait, expected) in [(PRECHECK_LASTS / 2, Ruling::Denied), (PRECHECK_LASTS, Ruling::Allowed)] {
+            let mut precheck = Precheck::ask(&client, &entries[2..]).await;
+            precheck.rulings.insert(Precheck::key(&entries[2]), Ruling::Denied);
+            tokio::time::sleep(wait).await;
+            assert_eq!(complete(Some(precheck), &client, &entries).await, [Ruling::Allowed, Ruling::Allowed, expected]);
+        }
     }
 
     #[tokio::test]
