@@ -34,6 +34,7 @@ pub mod store_events;
 pub mod streams;
 mod sys;
 pub mod tasks;
+pub(crate) mod waiting;
 pub(crate) mod wills;
 #[cfg(test)]
 mod without_replica_test;

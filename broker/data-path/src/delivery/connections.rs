@@ -6,7 +6,8 @@
 //!
 //! Each connection has a number that shows which of two connections is newer. A new number exceeds all numbers that its
 //! node has assigned or received, and CONNACK waits until the other nodes of the region have received the number. So a
-//! client's next connection is newer, whatever the clocks say. They decide only at nodes that did not answer in time.
+//! client's next connection is newer, whatever the clocks say. They decide only at nodes that did not answer in time,
+//! and if the next connection is authenticated while the first one still [waits](super::waiting) to be announced.
 //!
 //! A node confirms an announcement when its older connections have released their sessions. Otherwise the new
 //! connection could reach the session store before the old one's DISCONNECT, and publish its will.
@@ -21,6 +22,7 @@
 use crate::delivery::live::SessionRef;
 use crate::delivery::mailbox::ShardCommand;
 use crate::delivery::node::Node;
+use crate::delivery::waiting::Waiting;
 use base_rpc::{CallError, Handler, Lane, Mesh, Reply, Service};
 use base_types::wire::{Reader, WireError, put_prefixed, put_varint};
 use base_types::{ClientId, ClientKey, NodeId, NodeRun, TenantId, WallMs};
@@ -83,6 +85,7 @@ pub struct ClientConnections {
     mesh: Arc<dyn Mesh>,
     /// Largest connection number that this node has assigned or received.
     newest: AtomicU64,
+    pub(crate) waiting: Waiting,
     queue: Mutex<Queue>,
     queued: Notify,
     /// Connections for [`List::Accepted`], the oldest first.
@@ -129,6 +132,7 @@ impl ClientConnections {
         let claims = Arc::new(Self {
             mesh,
             newest: AtomicU64::new(0),
+            waiting: Waiting::default(),
             queue: Mutex::default(),
             queued: Notify::new(),
             accepted: Mutex::default(),
@@ -250,6 +254,7 @@ impl ClientConnections {
         let mut releases = Vec::new();
         for other in connections {
             self.newest.fetch_max(other.stamp.0, Ordering::AcqRel);
+            self.waiting.note(&other);
             node.inbox.hurry(&other.id);
             let Some(found) = node.registry.find(&other.id) else { continue };
             let Some((session, own)) = node.registry.find_claim(&other.id) else {
@@ -281,6 +286,7 @@ impl ClientConnections {
     fn compare_accepted(&self, node: &Node, from: NodeId, connections: Vec<ClientConnection>) {
         for other in connections {
             self.newest.fetch_max(other.stamp.0, Ordering::AcqRel);
+            self.waiting.note(&other);
             let older = node.registry.find_claim(&other.id).filter(|(_, own)| own.stamp < other.stamp);
             let Some((session, own)) = older else { continue };
             let (ours, theirs) = ((own.stamp, node.run.node, &own.user), (other.stamp, from, &other.user));

@@ -12,11 +12,12 @@ use crate::delivery::connections::{Announcement, ClientConnection, ConnectionNum
 use crate::delivery::latest_connections::{PublisherConnection, SETTLES};
 use crate::delivery::live::SessionRef;
 use crate::delivery::routing::DeliveryPath;
+use crate::delivery::waiting::{Superseded, Turn};
 use crate::records::refusals::Reason;
 use crate::tenants::admission::{Admission, Applicant};
 use crate::tenants::quotas::{Quota, Shortage};
 use crate::tenants::usage::Recount;
-use base_types::{ClientKey, ConnectionOrder, Message, SubscriptionFilter, WallMs};
+use base_types::{ClientKey, ConnectionOrder, Message, SubscriptionFilter};
 use bytestring::ByteString;
 use dist_worker::api::Route;
 use futures_util::FutureExt;
@@ -67,15 +68,17 @@ impl Attachment {
     }
 }
 
-/// Responses of the authorization service that can refuse a CONNECT before it has any effect.
+/// Outcome of the waits before the claim of the client id, which can refuse a CONNECT before it has any effect.
 struct Rulings {
     will: Ruling,
     /// `None` unless the client resumes a session whose subscriptions this node could read.
     precheck: Option<Precheck>,
+    /// `None` if the connection has not waited.
+    turn: Option<Turn>,
 }
 
 impl Rulings {
-    const ALLOWED: Self = Self { will: Ruling::Allowed, precheck: None };
+    const ALLOWED: Self = Self { will: Ruling::Allowed, precheck: None, turn: None };
 }
 
 /// Result of registering the client id for a connection.
@@ -170,7 +173,7 @@ impl Shard {
         if question.is_none() && resuming.is_none() && user.is_none() {
             return self.take_session(conn, id, request, Rulings::ALLOWED, None);
         }
-        let (me, shard) = (conn.me, Rc::clone(self));
+        let (me, shard, turn) = (conn.me, Rc::clone(self), Some(self.take_turn(conn, &id)));
         self.spawn_for(me, async move {
             let will = match question {
                 Some((client, will)) => ask(&client, &[will]).await.pop().unwrap_or(Ruling::Denied),
@@ -185,9 +188,19 @@ impl Shard {
             {
                 return shard.finish_attach(me, id, false, Err(error));
             }
-            shard.take_session_later(me, id, request, Rulings { will, precheck }, None);
+            shard.take_session_later(me, id, request, Rulings { will, precheck, turn }, None);
         });
         Vec::new()
+    }
+
+    /// Fixes the place of a connection among those of its client, before it waits.
+    fn take_turn(&self, conn: &Conn, id: &ClientKey) -> Turn {
+        let (owner, _) = self.owner_of(id, conn.identity.principal.as_ref());
+        self.node.client_connections.waiting.enter(id, owner, || self.new_stamp())
+    }
+
+    fn new_stamp(&self) -> ConnectionNumber {
+        ConnectionNumber(self.node.newest_order().number)
     }
 
     /// Confirms a login. If its session seems to belong to another user, also waits until this node knows the owner.
@@ -271,7 +284,7 @@ impl Shard {
         conn: &mut Conn,
         id: ClientKey,
         request: AttachRequest,
-        rulings: Rulings,
+        mut rulings: Rulings,
         recount: Option<Recount>,
     ) -> Vec<Event> {
         // A client that has given up may be connected elsewhere by now, and must not lose its session there.
@@ -283,6 +296,7 @@ impl Shard {
             Ok(claimed) => claimed,
             Err(Unclaimed::Refused(reason)) => return vec![Event::Attached(Err(reason))],
             Err(Unclaimed::NeedsRecount) => {
+                rulings.turn.get_or_insert_with(|| self.take_turn(conn, &id));
                 let (me, shard, tenant) = (conn.me, Rc::clone(self), Arc::clone(&conn.identity.tenant));
                 self.spawn_for(me, async move {
                     let recount = shard.node.other_nodes.recount(&tenant, &id.client).await;
@@ -468,18 +482,21 @@ impl Shard {
         };
         let principal = conn.identity.principal.as_ref();
         let (owner, adopts) = self.owner_of(id, principal);
-        let after = WallMs(self.node.retain.newest_stamp().saturating_add(1));
-        let stamp = self.node.client_connections.stamp(self.node.clock.wall().max(after));
         let connected = self.node.owners.has_renames().then(|| self.node.registry.user(id)).flatten();
         let alias = connected.filter(|user| self.node.is_renamed_user(&id.tenant, &owner, user));
-        let claim = || self.node.registry.claim(id.clone(), conn.me, (&owner, alias.as_ref()), adopts, stamp).ok();
+        let (me, turn) = (conn.me, rulings.turn.as_ref());
+        let register = |stamp: ConnectionNumber| {
+            self.node.registry.claim(id.clone(), me, (&owner, alias.as_ref()), adopts, stamp).ok()
+        };
+        let claim = || self.node.client_connections.waiting.claim(id, &owner, turn, || self.new_stamp(), register);
         // The store would refuse a stranger too, but by then its announcement may have ended the owner's connection. A
         // session that only holds a will is left to the store, because the announcement waits for the end of it.
         let is_guarded = self.node.other_nodes.is_in_cluster() && self.node.inbox.is_persistent(id);
         let is_foreign = principal.is_some_and(|client| {
             is_guarded && self.is_stranger(client, id) || self.node.is_session_of_merged_user(client, id, &owner)
         });
-        let Some(older) = (!is_foreign).then(claim).flatten() else {
+        let claimed = if is_foreign { None } else { claim().map_err(|Superseded| ReasonCode::SessionTakenOver)? };
+        let Some((stamp, older)) = claimed else {
             conn.report.refusal = Some(Reason::OtherUser);
             return Err(ReasonCode::ClientIdentifierNotValid.into());
         };

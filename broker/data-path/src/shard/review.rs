@@ -404,7 +404,7 @@ mod tests {
     use crate::shard::detach_test::with_will;
     use crate::testing::{Cluster, Device, Fate, clean, persistent, publish, until};
     use async_trait::async_trait;
-    use base_types::{ClientId, ClientKey, QoS, SubscriptionFilter, SubscriptionOptions, TenantId};
+    use base_types::{ClientId, ClientKey, QoS, SubscriptionFilter, SubscriptionOptions, TenantId, WallMs};
     use inbox_api::{Detach, WillFate};
     use mqtt_auth::{
         Access, AccessConfig, Action, Answer, Answers, Ask, ClusterRules, ConnectInfo, Grant, Principal, Provider,
@@ -412,6 +412,7 @@ mod tests {
     };
     use mqtt_codec::{Connect, Packet, ReasonCode, Version};
     use mqtt_session::SubscribeEntry;
+    use parking_lot::Mutex;
     use retain_store::RetainConfig;
     use std::cell::RefCell;
     use std::sync::Arc;
@@ -428,6 +429,10 @@ mod tests {
         fails: AtomicBool,
         failures: AtomicUsize,
         requests: AtomicUsize,
+        /// Whether responses wait.
+        is_held: AtomicBool,
+        /// Policy that [`Uncached`] applies to the next login instead of this one.
+        next: Mutex<Option<Arc<Self>>>,
     }
 
     struct Service(Arc<Policy>);
@@ -436,6 +441,7 @@ mod tests {
     impl Ask for Service {
         async fn ask(&self, _: &TenantId, _: Option<&UserName>, action: &Action) -> Result<Verdict, ProviderError> {
             self.0.requests.fetch_add(1, Ordering::Relaxed);
+            until("the response is released", || !self.0.is_held.load(Ordering::Relaxed)).await;
             let is_secret = matches!(action, Action::Subscribe { filter, .. } if filter.ends_with("secret"));
             let allow = !(is_secret && self.0.denies.load(Ordering::Relaxed));
             if allow && self.0.fails.load(Ordering::Relaxed) {
@@ -455,7 +461,8 @@ mod tests {
     #[async_trait]
     impl Provider for Uncached {
         async fn login(&self, _: &ConnectInfo) -> Answer {
-            let answers = Arc::new(Answers::new(Service(Arc::clone(&self.0))));
+            let policy = self.0.next.lock().take().unwrap_or_else(|| Arc::clone(&self.0));
+            let answers = Arc::new(Answers::new(Service(policy)));
             Answer::Accept(Grant { rights: Rights::Ask(answers), ..Grant::to(UserName::new("user").unwrap()) })
         }
     }
@@ -639,6 +646,45 @@ mod tests {
             let kept = member.node.inbox.view(&id, 0, 0).unwrap().unwrap().summary;
             assert_eq!((kept.attached, kept.subscriptions, kept.messages), (None, 1, 1));
             assert!(member.node.inbox.is_persistent(&id));
+        }
+    }
+
+    /// Begins a resume that waits for the service until the returned policy is released.
+    async fn begin_held(cluster: &Cluster, policy: &Policy, node: usize) -> (Device, Arc<Policy>) {
+        let held = Arc::new(Policy { is_held: AtomicBool::new(true), ..Policy::default() });
+        *policy.next.lock() = Some(Arc::clone(&held));
+        let device = Device::begin(cluster.members[node].at, persistent(Version::V5, "device")).await;
+        until("the service is asked", || held.requests.load(Ordering::Relaxed) > 0).await;
+        (device, held)
+    }
+
+    /// Lets the service respond, and returns whether the connection is accepted.
+    async fn is_accepted((device, held): &mut (Device, Arc<Policy>)) -> bool {
+        held.is_held.store(false, Ordering::Relaxed);
+        let Some(Packet::ConnAck(ack)) = device.read().await else { panic!("no CONNACK") };
+        !ack.reason_code.is_error()
+    }
+
+    #[tokio::test]
+    async fn the_resume_that_is_authenticated_last_stays_whichever_gets_its_response_first() {
+        for (node, is_overtaken) in [(0, true), (1, true), (0, false), (1, false)] {
+            let (cluster, policy) = start_uncached(2).await;
+            subscribe_and_leave(&cluster, "device", &["open"]).await;
+            let mut older = begin_held(&cluster, &policy, 0).await;
+            // Both logins could otherwise fall into the same millisecond.
+            let now = WallMs(cluster.members[0].node.newest_order().number);
+            cluster.members[node].node.client_connections.stamp(now);
+            let mut newer = begin_held(&cluster, &policy, node).await;
+            if is_overtaken {
+                assert!(is_accepted(&mut newer).await);
+                assert!(!is_accepted(&mut older).await);
+            } else {
+                assert!(is_accepted(&mut older).await);
+                assert!(is_accepted(&mut newer).await);
+                older.0.closed().await;
+            }
+            newer.0.send(Packet::PingReq).await;
+            assert_eq!(newer.0.answer().await, Some(Packet::PingResp));
         }
     }
 
