@@ -233,6 +233,8 @@ pub(crate) enum Reply {
     Repeated,
     /// The tenant has messages of an earlier generation than the command; nothing was changed.
     Revived,
+    /// The tenant was deleted while the command was on its way; nothing was changed.
+    Ended,
 }
 
 impl Reply {
@@ -249,6 +251,7 @@ impl Reply {
             Self::Outdated => Bytes::from_static(&[4]),
             Self::Repeated => Bytes::from_static(&[5]),
             Self::Revived => Bytes::from_static(&[6]),
+            Self::Ended => Bytes::from_static(&[7]),
         }
     }
 
@@ -262,6 +265,7 @@ impl Reply {
             4 => Self::Outdated,
             5 => Self::Repeated,
             6 => Self::Revived,
+            7 => Self::Ended,
             other => return Err(WireError::Invalid { what: "a reply to a retain command", value: u64::from(other) }),
         };
         r.finish()?;

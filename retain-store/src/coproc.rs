@@ -260,6 +260,7 @@ impl RetainCoproc {
         space.delete_range(&all.start..&all.end);
         space.freed(freed);
         space.put(&schema::generation_key(tenant), &generation.to_be_bytes());
+        self.figures.generations.enter(tenant, generation);
         Ok(())
     }
 
@@ -384,6 +385,7 @@ impl Coproc for RetainCoproc {
     fn mutate(&mut self, cx: &ApplyCx, command: &Bytes, space: &mut dyn KvSpace) -> Result<Bytes, KvError> {
         let reply = match Command::decode(command) {
             Err(_) => Reply::NotUnderstood,
+            Ok(command) if self.figures.generations.has_ended(&command, 0) => Reply::Ended,
             Ok(command) => self.apply(cx, command, space)?,
         };
         Ok(reply.encode())
@@ -399,6 +401,7 @@ impl Coproc for RetainCoproc {
     }
 
     fn reset(&mut self, keys: &dyn KvRead) -> Result<(), KvError> {
+        self.figures.generations.load(keys)?;
         self.figures.tenants.lock().clear();
         self.heads.clear();
         (self.total, self.values, self.payload_bytes) = (0, 0, 0);

@@ -1,6 +1,7 @@
 //! Tests of the retained messages of a deleted tenant that a recovery has brought back.
 
 use crate::api::RetainError;
+use crate::command::Reply;
 use crate::testing::{live, message, tenant};
 use crate::{RetainConfig, RetainCoproc, RetainFigures, RetainStore};
 use async_trait::async_trait;
@@ -18,6 +19,8 @@ use std::time::Duration;
 struct Host {
     is_disk_full: bool,
     group: Option<RangeId>,
+    /// Last command that the node has proposed.
+    proposed: Bytes,
 }
 
 struct Link(MemRange, Arc<Mutex<Host>>);
@@ -28,6 +31,7 @@ impl RangeClient for Link {
         if self.1.lock().is_disk_full {
             return Box::pin(async { Err(MutateError::NoSpace { free: 1, needed: 2 }) });
         }
+        self.1.lock().proposed = command.clone();
         self.0.mutate(command)
     }
 
@@ -208,4 +212,37 @@ async fn a_full_disk_refuses_messages_but_neither_a_removal_nor_a_new_generation
     assert_eq!(replica.store.remove_revived(async { true }).await, Ok(vec![id.clone()]));
     assert_eq!(replica.store.usage_of(&id).topics, 0);
     assert_eq!(replica.store.begin_generation(&id, 1).await, Ok(Some(2)));
+}
+
+#[tokio::test]
+async fn a_message_that_was_published_before_a_deletion_is_refused_after_it() {
+    for way in ["retain", "publish", "will", "repeat"] {
+        for knows_earlier_deletion in [false, true] {
+            let away = Replica::over(MemSpace::default(), 1_000, knows_earlier_deletion);
+            store_new(&away, way).await.unwrap();
+            let on_its_way = away.host.lock().proposed.clone();
+            let quorum = Replica::over(MemSpace::default(), 1_000, false);
+            quorum.store.begin_generation(&tenant("t"), u32::from(knows_earlier_deletion)).await.unwrap();
+            let restarted = Replica::over(quorum.range.space(), 1_000, false);
+            for replica in [quorum, restarted] {
+                assert_eq!(replica.range.mutate(on_its_way.clone()).await.unwrap(), Reply::Ended.encode(), "{way}");
+                assert!(replica.payloads("t").is_empty(), "{way}");
+            }
+        }
+    }
+}
+
+#[tokio::test]
+async fn messages_are_stored_although_the_route_store_lacks_the_latest_generation() {
+    for way in WAYS {
+        for knows_earlier_deletion in [false, true] {
+            let running = Replica::over(MemSpace::default(), 1_000, knows_earlier_deletion);
+            assert_eq!(running.store.begin_generation(&tenant("t"), 1).await, Ok(Some(2)));
+            let restarted = Replica::over(running.range.space(), 1_000, knows_earlier_deletion);
+            for replica in [running, restarted] {
+                store_new(&replica, way).await.unwrap();
+                assert_eq!(replica.payloads("t"), ["new"], "{way}");
+            }
+        }
+    }
 }

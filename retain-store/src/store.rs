@@ -70,9 +70,9 @@ impl RetainStore {
         Self { in_cluster: true, ..self }
     }
 
-    /// Returns the form in which a command that stores a message of a tenant must be proposed.
+    /// Returns the form in which a command that stores a published message of a tenant must be proposed.
     fn guard(&self, tenant: &TenantId, command: Bytes) -> Bytes {
-        self.figures.generations.guard(tenant, command)
+        self.figures.generations.guard_published(tenant, command)
     }
 
     /// Proposes to set or clear a retained message, which has `waited` on this node since it arrived.
@@ -199,7 +199,7 @@ impl RetainStore {
         let [first, second] = [1, 0].map(|incarnation| {
             let mut stored = Vec::with_capacity(stored::encoded_len_max(message));
             stored::encode_to(message, &self.sent(ConnectionOrder { incarnation, number: 0 }), &mut stored);
-            self.guard(tenant, Command::encode_adopt(tenant.as_str().as_bytes(), &stored))
+            self.figures.generations.guard(tenant, Command::encode_adopt(tenant.as_str().as_bytes(), &stored))
         });
         let (range, change) = (Arc::clone(&self.range), self.range.mutate(first));
         async move {
@@ -565,6 +565,9 @@ fn changed(reply: Reply, topics_max: Option<u64>) -> Result<(), RetainError> {
         Reply::Revived => Err(RetainError::Unavailable {
             cause: "a recovery has brought back those of a deleted tenant with this name, which are not removed yet"
                 .to_owned(),
+        }),
+        Reply::Ended => Err(RetainError::Unavailable {
+            cause: "a tenant with this name was deleted while the message was on its way".to_owned(),
         }),
         Reply::NotUnderstood | Reply::Purged(_) => Err(not_understood()),
     }
