@@ -419,6 +419,12 @@ impl RetainStore {
         self.figures.generations.set(present);
     }
 
+    /// Returns the latest generation of a tenant's name that this node knows.
+    #[must_use]
+    pub fn generation(&self, tenant: &TenantId) -> u32 {
+        self.figures.generations.latest(tenant)
+    }
+
     /// Returns whether all nodes run a release that knows generations.
     #[must_use]
     pub fn has_generations(&self) -> bool {

@@ -233,12 +233,19 @@ impl Node {
             known.extend_from_slice(earlier);
         }
         let (node, tenant, message) = (Arc::clone(self), publication.tenant.clone(), Arc::clone(publication.message));
+        let generation = self.retain.generation(&tenant);
         Box::pin(async move {
             retained.await?;
             let queued = async {
                 node.confirm_routes().await?;
                 let receivers = node.late_subscribers(&tenant, &message, &known);
                 if receivers.is_empty() {
+                    return Ok(());
+                }
+                // The replica has each deletion that preceded these routes. After one, the message is retained no
+                // more, and the sessions are those of a later tenant (P13).
+                node.refresh_access();
+                if node.retain.generation(&tenant) > generation {
                     return Ok(());
                 }
                 let message = as_answer(&message);

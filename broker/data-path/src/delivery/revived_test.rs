@@ -2,11 +2,11 @@
 
 use crate::delivery::revived::{DeletedBelow, remove_retained};
 use crate::records::counters;
-use crate::testing::{Cluster, clean, persistent, publish, until};
+use crate::testing::{Cluster, Fate, clean, persistent, publish, until};
 use base_kv_api::RangeId;
 use base_types::{QoS, TenantId, TopicName};
 use bytes::Bytes;
-use mqtt_codec::{Connect, Publish, Version, Will};
+use mqtt_codec::{Connect, Packet, Publish, Version, Will};
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -103,4 +103,25 @@ async fn a_deletion_from_a_recovery_that_is_being_undone_removes_no_retained_mes
     }
     *routes.id.lock() = None;
     assert!(!node.recoveries_stand(&[recovered]).await, "the recovery is undone already");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_retained_message_whose_commit_is_heard_after_a_deletion_reaches_no_session_of_the_later_tenant() {
+    let cluster = Cluster::start(2).await;
+    let away = &cluster.members[1];
+    let mut publisher = cluster.connect(1, clean(Version::V5, "publisher")).await;
+    away.to_retained.doom("stale", Fate::Unheard);
+    publisher.send(Packet::Publish(Publish { retain: true, ..publish("a", "stale", QoS::AtLeastOnce, 1) })).await;
+    until("the message is proposed", || away.to_retained.has_come()).await;
+    // The lock is held until the message is routed.
+    drop(away.node.ordering.lock());
+    for member in &cluster.members {
+        member.node.retain.set_generations(Arc::new(HashMap::from([(TenantId::default(), 1)])));
+    }
+    let mut later = cluster.connect(0, persistent(Version::V5, "later")).await;
+    later.subscribe("a", QoS::AtLeastOnce).await;
+    away.to_retained.release().await;
+    assert!(publisher.answer().await.is_some());
+    publisher.publish(publish("a", "own", QoS::AtLeastOnce, 2)).await;
+    assert_eq!(later.payload().await, "own");
 }
