@@ -343,12 +343,23 @@ fn messages_of_a_topic_that_a_stream_has_given_up_are_no_lag() -> io::Result<()>
 #[test]
 fn a_slow_worker_loses_only_the_messages_of_its_filter_that_it_never_gets() -> io::Result<()> {
     const EACH: usize = 1500;
+    const DEVICES: usize = 50;
     let node = node()?;
     // The worker reads nothing from its connection until retention has removed all messages.
     let mut worker = subscriber(node.mqtt(), &clean("worker"), "$share/stream:t:g/dev/own")?;
-    let mut device = Client::connect(node.mqtt(), &clean("device"))?;
-    for topic in ["dev/own", "dev/other"].repeat(EACH) {
-        assert_eq!(device.publish(topic, "x", 1, false)?, 0);
+    // The devices share their commits, so that even a slow disk is done before the worker counts as stalled.
+    let address = node.mqtt();
+    let devices: [_; DEVICES] = std::array::from_fn(|number| {
+        std::thread::spawn(move || {
+            let mut device = Client::connect(address, &clean(&format!("device{number}")))?;
+            for topic in ["dev/own", "dev/other"].repeat(EACH / DEVICES) {
+                assert_eq!(device.publish(topic, "x", 1, false)?, 0);
+            }
+            io::Result::Ok(())
+        })
+    });
+    for device in devices {
+        device.join().unwrap()?;
     }
     run(&node, "stream change t --keep 1s")?;
     wait_until("the stream is empty", LIMIT, || Ok(show(&node)?["messages"] == 0))?;
