@@ -568,13 +568,13 @@ impl Command {
             }
             kind @ (ATTACH_COUNTED | ATTACH | ATTACH_STAMPED) => {
                 let token = r.varint()?;
-                let (attach, range, hands_on) = read_attach(&mut r)?;
-                let recovered_at = if r.is_empty() { 0 } else { r.u64()? };
                 let form = match kind {
                     ATTACH_COUNTED => AttachForm::Counted,
                     ATTACH => AttachForm::Timed,
-                    _ => AttachForm::Stamped,
+                    _ => AttachForm::Stamped { seen: if r.u8()? == 0 { None } else { Some(read_version(&mut r)?) } },
                 };
+                let (attach, range, hands_on) = read_attach(&mut r)?;
+                let recovered_at = if r.is_empty() { 0 } else { r.u64()? };
                 Self::Attach { attach: Box::new(attach), token, form, range, hands_on, recovered_at }
             }
             DETACH => Self::Detach {
@@ -708,7 +708,7 @@ mod tests {
     #[test]
     fn numbers_of_before_keep_their_meaning() {
         let old = |bytes: Bytes, kind: u8| Command::decode([&[FORMAT, kind], &bytes[2..]].concat().into());
-        let attach = attach(&crate::testing::attach("c", 5), 7, None, false);
+        let attach = attach(&crate::testing::attach("c", 5), 7, None, AttachForm::Timed);
         assert!(matches!(
             old(attach.clone(), ATTACH_COUNTED),
             Ok(Command::Attach { token: 7, form: AttachForm::Counted, .. })

@@ -164,6 +164,8 @@ impl Drop for SessionRange {
 
 impl SessionRange {
     pub(crate) async fn attach(&self, mut attach: Attach) -> Result<Attached, AttachError> {
+        // Read before any wait, during which the client may give up and connect to another node.
+        let seen = self.ownership(&attach.inbox).map(|known| known.version);
         let needs_none = attach.expiry_secs == 0 && attach.will.is_none() && attach.expected.is_none();
         if needs_none && self.seems_absent(&attach.inbox) {
             // The client may have connected to another node a moment ago.
@@ -194,7 +196,8 @@ impl SessionRange {
         }
         let mut pending = PendingAttach::begin(self, &attach);
         let is_stamped = self.range.may_write(command::STAMPED_FORMAT);
-        let command = command::attach(&attach, pending.token, self.number, is_stamped);
+        let form = if is_stamped { command::AttachForm::Stamped { seen } } else { command::AttachForm::Timed };
+        let command = command::attach(&attach, pending.token, self.number, form);
         let recovery = || self.last_recovery().filter(|_| self.range.may_write(command::RESUMING_FORMAT));
         let mut named = None;
         let attempt = || {

@@ -141,8 +141,8 @@ pub struct Attach {
     /// Node process that holds the connection. When it dies, the session counts as disconnected.
     pub node: NodeRun,
     /// Number that orders the connections of a client, even if their commands are applied in another order. A
-    /// connection never takes the session from a newer one that is still open. With 0, the connection whose command is
-    /// applied last wins.
+    /// connection never takes the session from a newer one that is still open, or that has ended and was unknown to its
+    /// node when the call began. With 0, the connection whose command is applied last wins.
     pub since: u64,
     /// Will of the new connection.
     pub will: Option<PendingWill>,

@@ -6,7 +6,7 @@ use crate::schema::will::{decode_will, encode_will};
 use base_types::WallMs;
 use base_types::wire::{Reader, WireError, put_prefixed, put_varint};
 use bytes::{BufMut, Bytes};
-use inbox_api::{Adopts, Attach, SessionRules};
+use inbox_api::{Adopts, Attach, SessionRules, SessionVersion};
 
 /// Form of the command that connects a client. It decides how sessions and their connections are numbered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -17,14 +17,30 @@ pub(crate) enum AttachForm {
     Timed,
     /// Like [`Self::Timed`], but a connection that resumes a session has at least the time as its number. The reply
     /// also says how many subscriptions have ended with the previous session. Only this form has [`Attach::rules`].
-    Stamped,
+    Stamped {
+        /// Version of the client's session that the node knew when the call began. `None` if it knew no session.
+        seen: Option<SessionVersion>,
+    },
+}
+
+impl AttachForm {
+    pub(crate) fn is_stamped(self) -> bool {
+        matches!(self, Self::Stamped { .. })
+    }
 }
 
 /// Encodes the command that connects a client to its persistent session. `range` is the number of the range if the
-/// sessions are spread over several ones. `is_stamped` selects [`AttachForm::Stamped`].
-pub(crate) fn attach(attach: &Attach, token: u64, range: Option<u8>, is_stamped: bool) -> Bytes {
+/// sessions are spread over several ones. [`AttachForm::Counted`] is written as [`AttachForm::Timed`].
+pub(crate) fn attach(attach: &Attach, token: u64, range: Option<u8>, form: AttachForm) -> Bytes {
+    let is_stamped = form.is_stamped();
     let mut out = begin(if is_stamped { ATTACH_STAMPED } else { ATTACH }, 128);
     put_varint(&mut out, token);
+    if let AttachForm::Stamped { seen } = form {
+        out.put_u8(u8::from(seen.is_some()));
+        if let Some(version) = seen {
+            put_version(&mut out, version);
+        }
+    }
     put_inbox(&mut out, &attach.inbox);
     let since = if attach.since > 0 { ATTACH_SINCE } else { 0 };
     let adopts = match attach.adopts {

@@ -42,14 +42,14 @@ impl State {
         (form, range, hands_on, recovered_at): (AttachForm, Option<u8>, bool, u64),
         space: &mut dyn KvSpace,
     ) -> Result<Bytes, KvError> {
-        if self.is_superseded(attach) || self.has_changed(cx, attach) {
+        if self.is_superseded(attach, form) || self.has_changed(cx, attach) {
             return Ok(reply::superseded());
         }
         let recovered_at = self.last_loss(WallMs(recovered_at)).0.max(self.inherited_recovery().map_or(0, |at| at.0));
         self.cancel_deferred_wills(cx, attach, space)?;
         let earlier = self.names.get(&attach.inbox).and_then(|incarnation| self.inboxes.get(incarnation));
         // Nodes that send an older form can't read this number in the reply.
-        let subscribed = earlier.filter(|_| form == AttachForm::Stamped).map_or(0, |inbox| inbox.subscriptions.all);
+        let subscribed = earlier.filter(|_| form.is_stamped()).map_or(0, |inbox| inbox.subscriptions.all);
         let kept = self.settle_earlier_life(cx, attach, space)?;
         let Some(kept) = kept else { return Ok(reply::not_owner()) };
         if kept.is_none() && attach.expiry_secs == 0 && attach.will.is_none() {
@@ -70,15 +70,15 @@ impl State {
         let version = match (kept, form) {
             // A recovery may have lost later connections than `old`, whose nodes still send commands. A counter would
             // assign their numbers again.
-            (Some(old), AttachForm::Stamped) => {
+            (Some(old), AttachForm::Stamped { .. }) => {
                 let next = old.attach + 1;
                 SessionVersion { attach: next + cx.stamped.0.saturating_sub(next).next_multiple_of(256), ..old }
             }
             (Some(old), AttachForm::Counted | AttachForm::Timed) => SessionVersion { attach: old.attach + 1, ..old },
-            (None, AttachForm::Timed | AttachForm::Stamped) => self.allot(cx, range, space),
+            (None, AttachForm::Timed | AttachForm::Stamped { .. }) => self.allot(cx, range, space),
             (None, AttachForm::Counted) => self.allot_from(0, range, space),
         };
-        let is_stamped = form == AttachForm::Stamped;
+        let is_stamped = form.is_stamped();
         if is_stamped && let Some(inbox) = self.inboxes.get_mut(&version.incarnation) {
             inbox.note_rollback(recovered_at);
         }
@@ -168,14 +168,22 @@ impl State {
 
     /// Returns whether a newer connection of the same user, on another node, owns the session. The command of a
     /// connection may be applied seconds after it was sent, when the client has connected to another node already.
-    fn is_superseded(&self, attach: &Attach) -> bool {
+    ///
+    /// A newer connection that has ended counts only if the command's node did not know of it. Otherwise a node whose
+    /// clock is behind would refuse the client until the clock has caught up.
+    fn is_superseded(&self, attach: &Attach, form: AttachForm) -> bool {
         let inbox = self.names.get(&attach.inbox).and_then(|incarnation| self.inboxes.get(incarnation));
         attach.since > 0
             && inbox.is_some_and(|inbox| match inbox.record.holder {
                 Holder::Attached(run) if run.node != attach.node.node && may_take(attach, &inbox.record.owner) => {
                     (inbox.record.since, run.node) > (attach.since, attach.node.node)
                 }
-                Holder::Attached(_) | Holder::DetachedAt(_) => false,
+                Holder::Attached(_) => false,
+                Holder::DetachedAt(_) => {
+                    matches!(form, AttachForm::Stamped { seen } if seen != Some(inbox.version()))
+                        && inbox.record.since > attach.since
+                        && may_take(attach, &inbox.record.owner)
+                }
             })
     }
 

@@ -404,7 +404,8 @@ impl World {
                 };
                 let want = self.model.attach(*client, &attach, *owner, now);
                 let token = self.commands;
-                let got = reply::read_attached(self.apply(command::attach(&attach, token, None, true)));
+                let form = command::AttachForm::Stamped { seen: None };
+                let got = reply::read_attached(self.apply(command::attach(&attach, token, None, form)));
                 match (want, got) {
                     (Err(()), Err(AttachError::NotOwner)) => {}
                     (Ok((version, present)), Ok(got)) => {
@@ -829,7 +830,8 @@ fn a_run_of_acknowledged_messages_is_removed_together() {
     let mut world = World::new();
     // Only the node with the connection has the messages in memory.
     let node = NodeRun { node: NodeId(99), ..RUN };
-    let attached = world.apply(command::attach(&Attach { node, ..attach("a", 100) }, 1, None, true));
+    let form = command::AttachForm::Stamped { seen: None };
+    let attached = world.apply(command::attach(&Attach { node, ..attach("a", 100) }, 1, None, form));
     let version = reply::read_attached(attached).unwrap().version.unwrap();
     for n in 0..10 {
         let insert = crate::testing::insert(&[n], vec![to("a", version.incarnation)]);

@@ -154,13 +154,40 @@ async fn an_attach_that_comes_late_takes_nothing_from_a_newer_connection() {
         assert_eq!(refused, Err(AttachError::Superseded));
         assert!(cluster.store(1).owns(&inbox("c"), new));
     }
-    // An attach without a number always wins. One with an old number wins if the client is not connected.
+    // An attach without a number always wins. One with an old number wins if its node knows the ended connection.
     let unordered = cluster.attach(2, attach("c", 100)).await;
     assert!(cluster.store(2).owns(&inbox("c"), unordered));
     let again = cluster.attach(1, since(4, attach("c", 100))).await;
     cluster.detach(1, "c", again).await;
     cluster.attach(0, since(2, attach("c", 100))).await;
     cluster.check();
+}
+
+/// The node of the delayed command is cut off, and meanwhile the client connects to another node and disconnects.
+#[tokio::test(start_paused = true)]
+async fn an_attach_that_comes_late_keeps_the_session_of_a_newer_connection_that_has_ended() {
+    for (knows_a_session, expiry_secs) in [(false, 0), (false, 100), (true, 0), (true, 100)] {
+        let cluster = Cluster::new();
+        if knows_a_session {
+            cluster.attach(2, Attach { since: 2, ..attach("c", 100) }).await;
+        }
+        cluster.group.hold(2);
+        let new = cluster.attach(1, Attach { since: 4, ..attach("c", 100) }).await;
+        cluster.detach(1, "c", new).await;
+
+        let late = on(2, Attach { since: 3, clean_start: true, ..attach("c", expiry_secs) });
+        let store = cluster.store(2).clone();
+        let attaching = tokio::spawn(async move { store.attach(late).await });
+        settle().await;
+        cluster.group.release(2);
+        assert_eq!(attaching.await.unwrap(), Err(AttachError::Superseded));
+        assert_eq!(cluster.store(0).incarnation(&inbox("c")), Some(new.incarnation));
+
+        // The node knows the newer connection now, so it accepts the client even if its clock is behind.
+        let again = cluster.attach(2, Attach { since: 3, ..attach("c", 100) }).await;
+        assert_eq!(again.incarnation, new.incarnation);
+        cluster.check();
+    }
 }
 
 #[tokio::test(start_paused = true)]
