@@ -15,7 +15,7 @@ use inbox_api::{Attached, Commit, Entry, Giver, InboxError, PACKET_IDS, SessionV
 use mqtt_auth::{Answers, Principal, Ruling};
 use mqtt_codec::ReasonCode;
 use mqtt_session::{Event, SubscribeEntry};
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::future::ready;
 use std::rc::Rc;
 use std::time::Duration;
@@ -181,7 +181,9 @@ impl Shard {
             |conn: &Conn| conn.has_service() && conn.rare.as_ref().is_some_and(|rare| !rare.remembered.0.is_empty());
         let list = || {
             let conns = self.connections().into_iter().filter(|conn| has_any(&conn.borrow()));
-            conns.map(|conn| conn.borrow().me).collect::<Vec<_>>()
+            // A set has a new order in each round. Requests that time out suspend the service, and in a fixed order
+            // that would always fail the same clients.
+            conns.map(|conn| conn.borrow().me).collect::<HashSet<_>>().into_iter().collect::<Vec<_>>()
         };
         review_regularly(list, |me| self.review(me)).await;
     }
