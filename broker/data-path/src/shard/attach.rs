@@ -359,6 +359,10 @@ impl Shard {
                 // `take_session` still borrows the connection if nothing has had to wait so far.
                 tokio::task::yield_now().await;
                 self.confirm_login(me, reviewed.as_ref(), deadline).await?;
+                // The store takes the request for a new one, although it may have outlasted a partition.
+                if self.find(me).is_some_and(|conn| conn.borrow().has_abandoned_login(self.node.clock.now())) {
+                    return Err(AttachError::Superseded);
+                }
             }
         }
         if waits && self.node.registry.find(&id) != Some(me) {
