@@ -280,6 +280,9 @@ pub(super) fn reuse_name(site: &mut Site<'_>) -> io::Result<()> {
     if site.step.is("of", "client") {
         return site.without_fault(super::survivors::reuse_client_id);
     }
+    if site.step.is("of", "abandoned-client") {
+        return site.without_fault(super::survivors::abandon_connects);
+    }
     site.without_fault(|site| {
         let name = site.fresh_name();
         add_user(site, &name)?;

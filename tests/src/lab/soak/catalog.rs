@@ -157,7 +157,7 @@ pub(super) static KINDS: &[Kind] = &[
     action("add-access", Access, access::add, &[SUBJECT, HOW]),
     action("remove-access", Access, access::remove, &[SUBJECT, HOW]),
     action("change-password", Access, access::change_password, &[("meanwhile", &["nothing", "remove"])]),
-    action("reuse-name", Access, access::reuse_name, &[("of", &["user", "client"])]),
+    action("reuse-name", Access, access::reuse_name, &[("of", &["user", "client", "abandoned-client"])]),
     action("grant-while-away", Access, access::grant_while_away, &[("by", &["rules", "adoption"])]),
     action(
         "revoke-while-cut-off",

@@ -2,24 +2,26 @@
 
 use super::accounting::SETTLES;
 use super::faults::FaultKind;
+use super::revocations::subscribe;
 use super::site::{Site, TIMEOUT};
 use super::tenants::{add_user, login};
-use crate::Client;
 use crate::lab::findings::Breach;
-use crate::wire::{Connect, Level};
-use std::io;
+use crate::wire::{self, Connect, Level, Will};
+use crate::{Client, http_get};
+use std::io::{self, Write};
+use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
 const TOPIC: &str = "data";
 /// Time for which the cut goes on after the takeover. The node learns of the takeover if the cut ends sooner.
 const UNNOTICED: Duration = Duration::from_secs(3);
+/// Number of clients that abandon a CONNECT.
+const DEVICES: usize = 8;
 
 /// Lets the second connection publish and leave during the cut. Afterwards, the first one must end, or its acknowledged
 /// message must reach a clean session at a third node.
 pub(super) fn reuse_client_id(site: &mut Site<'_>) -> io::Result<()> {
-    let (tenant, mut nodes) = (site.fresh_name(), site.draw_members(site.members.len()));
-    // A node that was declared dead soon disconnects its clients, so there is no time for an election.
-    nodes.sort_by_cached_key(|node| site.cluster.leads(*node, "dist") || site.cluster.leads(*node, "inbox"));
+    let (tenant, nodes) = (site.fresh_name(), followers_first(site));
     let [cut_off, second, third, ..] = nodes[..] else { return Ok(()) };
     add_user(site, &tenant)?;
     let mut survivor = connect(site, cut_off, &tenant, "device", |_| Ok(0))?;
@@ -48,6 +50,88 @@ pub(super) fn reuse_client_id(site: &mut Site<'_>) -> io::Result<()> {
         })?;
     }
     site.insist(&["tenant", "delete", &tenant, "--yes"])
+}
+
+/// Lets clients give up a CONNECT at a cut-off node, and get a message for their sessions at another node. After the
+/// cut, these CONNECTs must neither discard the sessions nor publish their wills (P4).
+pub(super) fn abandon_connects(site: &mut Site<'_>) -> io::Result<()> {
+    let (topic, node) = (site.fresh_name(), followers_first(site)[0]);
+    let ids: Vec<_> = (0..DEVICES).map(|number| format!("{topic}-{number}")).collect();
+    site.strike(FaultKind::Isolation, node, site.tolerable(TIMEOUT))?;
+    let mut abandoned: Vec<TcpStream> = Vec::new();
+    for (id, clean) in ids.iter().zip([true, false].into_iter().cycle()) {
+        let (will, mut packet) = (Some(Will { topic: &topic, payload: "will", delay: 0 }), Vec::new());
+        wire::connect(&mut packet, &Connect { clean, will, ..device(id) });
+        let stream = TcpStream::connect_timeout(&site.cluster.mqtt(node), SETTLES);
+        abandoned.extend(stream.and_then(|mut stream| stream.write_all(&packet).map(|()| stream)).ok());
+    }
+    // A stalled node would read these CONNECTs after the next ones, and rightly count them as newer.
+    let api = site.cluster.api(node);
+    site.retry(move |_, _| http_get(api, "/health", TIMEOUT))?;
+    site.pass(Duration::from_secs(1))?;
+    drop(abandoned);
+
+    let (devices, filter) = (ids.clone(), topic.clone());
+    site.retry(move |mqtt, _| {
+        devices.iter().try_for_each(|id| resume(mqtt, id, &filter)?.disconnect())?;
+        publish(&mut Client::connect(mqtt, &Connect::clean(Level::V5, &filter))?, &filter, "acknowledged")
+    })?;
+    // If the cut has ended by itself, a CONNECT may have succeeded before the next one, and its will is due.
+    let were_delayed = site.victim().is_some();
+    site.end_fault()?;
+    site.until_healthy()?;
+    site.pass(Duration::from_secs(3))?;
+
+    for id in ids {
+        let (name, topic) = (id.clone(), topic.clone());
+        let queued = site.retry(move |mqtt, _| peek(mqtt, &name, &topic))?;
+        if !queued.iter().any(|payload| payload == "acknowledged") {
+            site.load.report(Breach::Lost, format!("an abandoned CONNECT has discarded the later session of {id}"));
+        }
+        if were_delayed && queued.iter().any(|payload| payload == "will") {
+            site.load.report(Breach::TwoOwners, format!("{id} got the will of an abandoned CONNECT"));
+        }
+        site.retry(move |mqtt, _| Client::connect(mqtt, &Connect::clean(Level::V5, &id))?.disconnect())?;
+    }
+    Ok(())
+}
+
+/// Returns an anonymous CONNECT, because that of a user would wait for the end of a cut before it has any effect.
+fn device(id: &str) -> Connect<'_> {
+    Connect { session_expiry: 600, ..Connect::persistent(Level::V5, id) }
+}
+
+/// Connects a device that leaves its messages queued, and subscribes.
+fn resume(mqtt: SocketAddr, id: &str, topic: &str) -> io::Result<Client> {
+    let mut client = Client::connect(mqtt, &device(id))?;
+    client.leave_messages_queued();
+    subscribe(&mut client, topic).map(|()| client)
+}
+
+/// Returns the payloads in a device's queue. A message to itself marks their end.
+fn peek(mqtt: SocketAddr, id: &str, topic: &str) -> io::Result<Vec<String>> {
+    let (mut client, mut queued) = (resume(mqtt, id, topic)?, Vec::new());
+    publish(&mut client, topic, id)?;
+    while queued.last().is_none_or(|payload: &String| payload != id) {
+        queued.push(client.message()?.payload);
+    }
+    Ok(queued)
+}
+
+/// Publishes a QoS 1 message, which must have a subscriber.
+pub(super) fn publish(client: &mut Client, topic: &str, payload: &str) -> io::Result<()> {
+    match client.publish(topic, payload, 1, false)? {
+        0 => Ok(()),
+        code => Err(io::Error::other(format!("a message to {topic} got the code {code:#x}"))),
+    }
+}
+
+/// Returns the members in random order, but leaders last. A node that was declared dead soon disconnects its clients,
+/// so a cut leaves no time for an election.
+pub(super) fn followers_first(site: &mut Site<'_>) -> Vec<usize> {
+    let mut nodes = site.draw_members(site.members.len());
+    nodes.sort_by_cached_key(|node| site.cluster.leads(*node, "dist") || site.cluster.leads(*node, "inbox"));
+    nodes
 }
 
 /// Connects a client to a node and sends its first request, until the node accepts both.
