@@ -24,6 +24,7 @@ mod shrink;
 mod site;
 mod steps;
 mod streams;
+mod successors;
 mod survivors;
 mod tenants;
 mod upgrade;

@@ -147,7 +147,12 @@ pub(super) static KINDS: &[Kind] = &[
         disasters::restore_cluster,
         &[("nodes", &["3", "4", "5"]), ("await", &["yes", "no"]), HOW],
     ),
-    action("recover", Disasters, disasters::recover, &[("old", &["returns", "gone", "diverged"]), HOW]),
+    action(
+        "recover",
+        Disasters,
+        disasters::recover,
+        &[("old", &["returns", "gone", "diverged"]), ("writes", &["nothing", "deleted-tenant"]), HOW],
+    ),
     action(
         "recover-one-store",
         Disasters,
@@ -157,7 +162,7 @@ pub(super) static KINDS: &[Kind] = &[
     action("add-access", Access, access::add, &[SUBJECT, HOW]),
     action("remove-access", Access, access::remove, &[SUBJECT, HOW]),
     action("change-password", Access, access::change_password, &[("meanwhile", &["nothing", "remove"])]),
-    action("reuse-name", Access, access::reuse_name, &[("of", &["user", "client", "abandoned-client"])]),
+    action("reuse-name", Access, access::reuse_name, &[("of", &["user", "client", "abandoned-client", "tenant"])]),
     action("grant-while-away", Access, access::grant_while_away, &[("by", &["rules", "adoption"])]),
     action(
         "revoke-while-cut-off",

@@ -4,6 +4,7 @@ use super::accounting::{Ledger, SLEEPER};
 use super::archives::Diverged;
 use super::faults::FaultKind;
 use super::site::{CLIENTS, RUN, Site, TIMEOUT};
+use super::successors::Succession;
 use super::{access, archives, bridge, groups, revivals, setup, streams, tenants};
 use crate::lab::checker::Loss;
 use crate::wire::{Connect, Level};
@@ -148,10 +149,16 @@ fn recover_by_mistake(site: &mut Site<'_>) -> io::Result<()> {
     let (tenant, began) = (format!("{}-reused", site.fresh_name()), site.load.now());
     let node = site.without_fault(|site| {
         tenants::add_user(site, &tenant)?;
-        streams::read_through_undone_recovery(site, |site| {
+        let mut succession = site.step.is("writes", "deleted-tenant").then(|| Succession::prepare(site)).transpose()?;
+        let node = streams::read_through_undone_recovery(site, |site| {
+            if let Some((succession, node)) = succession.as_mut().zip(site.victim()) {
+                succession.publish_at(site, node)?;
+                succession.reuse_name(site)?;
+            }
             site.insist(&["tenant", "delete", &tenant, "--yes"])?;
             site.insist(&["tenant", "set", &tenant, "Enabled=true"])
-        })
+        })?;
+        succession.map_or(Ok(()), |succession| succession.check(site)).map(|()| node)
     })?;
     if site.step.is("how", "cut-off-and-lost") {
         return Ok(());
