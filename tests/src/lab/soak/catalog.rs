@@ -76,7 +76,9 @@ impl Step {
 
     /// Returns whether the nodes must ask an HTTP service.
     pub(super) fn needs_service(&self) -> bool {
-        matches!(self.get("by"), "service" | "disconnect") || self.get("writes") == "awaiting-service"
+        matches!(self.get("by"), "service" | "disconnect")
+            || self.get("writes") == "awaiting-service"
+            || self.get("of") == "waiting-client"
     }
 }
 
@@ -162,7 +164,12 @@ pub(super) static KINDS: &[Kind] = &[
     action("add-access", Access, access::add, &[SUBJECT, HOW]),
     action("remove-access", Access, access::remove, &[SUBJECT, HOW]),
     action("change-password", Access, access::change_password, &[("meanwhile", &["nothing", "remove"])]),
-    action("reuse-name", Access, access::reuse_name, &[("of", &["user", "client", "abandoned-client", "tenant"])]),
+    action(
+        "reuse-name",
+        Access,
+        access::reuse_name,
+        &[("of", &["user", "client", "abandoned-client", "waiting-client", "tenant"])],
+    ),
     action("grant-while-away", Access, access::grant_while_away, &[("by", &["rules", "adoption"])]),
     action(
         "revoke-while-cut-off",

@@ -9,11 +9,11 @@ use crate::login_service::login_service_at;
 use crate::wire::{self, Connect, Level, Will};
 use crate::{Client, http_get, wait_until};
 use serde_json::{Value, json};
-use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
+use std::{io, thread};
 
 /// The only user whom the service accepts, in any tenant. The cluster has no user with this name.
 const USER: &str = "guest";
@@ -30,7 +30,7 @@ pub(super) struct Service(Arc<State>);
 struct State {
     /// Whether authorization fails. Authentication still works.
     fails: AtomicBool,
-    /// Whether the responses about retained messages are held back.
+    /// Whether the responses about retained messages, and the first one about a filter in `slow/`, are held back.
     holds: AtomicBool,
     /// Number of requests that have failed or were held back.
     disturbed: AtomicUsize,
@@ -54,7 +54,9 @@ impl Service {
             disturbed.fetch_add(1, Ordering::SeqCst);
             return FAILURE;
         }
-        if holds.load(Ordering::SeqCst) && request["pub"]["isRetained"] == true {
+        let is_marked = request["sub"]["topicFilter"].as_str().is_some_and(|filter| filter.starts_with("slow/"));
+        let is_slow = request["pub"]["isRetained"] == true || (is_marked && self.disturbed() == 0);
+        if holds.load(Ordering::SeqCst) && is_slow {
             disturbed.fetch_add(1, Ordering::SeqCst);
             let released = wait_until("the response is released", TIMEOUT, || Ok(!holds.load(Ordering::SeqCst)));
             return released.map_or(FAILURE, |()| "true");
@@ -233,6 +235,43 @@ fn reconnect(service: &Service, mqtt: SocketAddr, tenant: &str, id: &str) -> io:
     device.send(&packets)?;
     wait_until("the node asks the service", DEADLINE, || Ok(service.disturbed() > 0))?;
     login(mqtt, tenant, connect).map(drop)
+}
+
+/// Moves a device to another node while its resumption waits for the service. The newer connection must stay (P4). An
+/// election can end it too, so the step tries again with another device, and fails only if none succeeds.
+pub(super) fn move_during_check(site: &mut Site<'_>) -> io::Result<()> {
+    let (tenant, mut round) = (site.fresh_name(), 0);
+    add_user(site, &tenant)?;
+    site.require(Breach::TwoOwners, TIMEOUT, |site| {
+        round += 1;
+        let (id, nodes) = (format!("device-{round}"), site.draw_members(2));
+        let (from, to) = (site.cluster.mqtt(nodes[0]), site.cluster.mqtt(nodes[1]));
+        let (service, name) = (site.service.clone(), tenant.clone());
+        let moved = site.beside_clients(TIMEOUT, move || overtake(&service, from, to, &name, &id))?;
+        site.note(format!("  a device moves while its older connection waits for the service: {moved:?}"));
+        Ok(moved.err().map(|error| format!("a connection does not outlast an older one that has waited: {error}")))
+    })?;
+    site.insist(&["tenant", "delete", &tenant, "--yes"])
+}
+
+/// Resumes a session at `from`, and at `to` while the service holds back its response. Fails unless the latter stays.
+fn overtake(service: &Service, from: SocketAddr, to: SocketAddr, tenant: &str, id: &str) -> io::Result<()> {
+    let resume = |mqtt: SocketAddr| login(mqtt, tenant, Connect::persistent(Level::V5, id));
+    // Each device has its own filter, so that `from` has no cached response.
+    let mut first = resume(to)?;
+    subscribe(&mut first, &format!("slow/{id}"))?;
+    first.disconnect()?;
+    service.hold(true);
+    thread::scope(|scope| {
+        let older = scope.spawn(|| resume(from));
+        let asked = wait_until("the node asks the service", DEADLINE, || Ok(service.disturbed() > 0));
+        let newer = asked.and_then(|()| resume(to));
+        service.hold(false);
+        let _older = older.join();
+        // If a takeover takes longer, the step only misses the violation.
+        thread::sleep(Duration::from_secs(1));
+        newer?.drain().map(drop)
+    })
 }
 
 /// Returns the number of messages that a node has dropped with the cause `unavailable`.
