@@ -14,7 +14,7 @@ mod view;
 
 use self::discovery::SEARCH_PAUSE;
 use self::effects::{Effects, Notice, config};
-use self::view::GOSSIP_COMPLETE_AFTER;
+use self::view::{GOSSIP_COMPLETE_AFTER, TIME_TO_OBJECT};
 use crate::member::{Joined, Member, MemberEvent, MemberState, Members};
 use crate::options::Secret;
 use crate::peer::Peer;
@@ -57,6 +57,9 @@ pub(crate) struct Swim {
     strangers: BTreeMap<NodeRun, SocketAddr>,
     env: String,
     view: Members,
+    /// Time since which foca has listed each node as suspected or down, as long as the node is live in `view`.
+    doubted: BTreeMap<NodeId, Instant>,
+    time_to_object: Duration,
     changed: bool,
     events: Vec<MemberEvent>,
     counts: Counts,
@@ -136,6 +139,8 @@ impl Swim {
             strangers: BTreeMap::new(),
             env: options.env.to_owned(),
             view: Members { me: options.me.node, nodes: [(options.me.node, myself)].into() },
+            doubted: BTreeMap::new(),
+            time_to_object: TIME_TO_OBJECT * options.timing_factor.max(1),
             changed: true,
             events: vec![MemberEvent::Up(options.me)],
             counts: Counts::default(),

@@ -414,6 +414,25 @@ fn two_halves_that_declared_each_other_dead_are_whole_again() {
 }
 
 #[test]
+fn a_node_that_returns_from_a_partition_does_not_make_the_others_declare_each_other_dead() {
+    for seed in seeds(10) {
+        let mut sim = Sim::cluster(seed, 3);
+        sim.split(&[1, 2], &[3]);
+        sim.until(10, "node 3 is alone", |sim| [1, 2].iter().all(|node| sim.state(3, *node).is_some_and(is_dead)));
+        sim.run(Duration::from_secs(3));
+        // Node 2 receives the report of node 1's death before node 1 can object to node 3.
+        sim.cut.retain(|(from, to)| *from == 1 || *to == 1);
+        sim.run(Duration::from_secs(5));
+        sim.cut.clear();
+        sim.until(15, "whole again", Sim::is_whole);
+        for (viewer, other) in [(1, 2), (2, 1)] {
+            let has_died = sim.events[&viewer].iter().any(|(_, event)| *event == MemberEvent::Dead(run(other, 1)));
+            assert!(!has_died, "seed {seed}: node {viewer} declared node {other} dead");
+        }
+    }
+}
+
+#[test]
 fn a_cluster_that_fell_apart_into_single_nodes_is_whole_again() {
     let time = longest(10, |seed| {
         let mut sim = Sim::cluster(seed, 5);

@@ -14,6 +14,11 @@ use tokio::time::Instant;
 /// mentioned by then is considered dead.
 pub(super) const GOSSIP_COMPLETE_AFTER: Duration = Duration::from_secs(10);
 
+/// Minimum time for which a node is suspected here before the report of its death counts. A node that returns from a
+/// partition reports the deaths of healthy nodes, which object in this time. A real death is not delayed, because it
+/// follows a longer suspicion.
+pub(super) const TIME_TO_OBJECT: Duration = Duration::from_millis(1200);
+
 impl Swim {
     /// Updates the list of members from the state of the SWIM library foca, and records an event for each change.
     pub(super) fn refresh(&mut self) {
@@ -28,10 +33,18 @@ impl Swim {
             let peer = member.id();
             let before = view.nodes.get(&peer.node()).cloned();
             let same = before.as_ref().filter(|before| before.run == peer.run());
+            let is_doubted = member.state() != State::Alive && same.is_some_and(|before| before.state.is_live());
+            let may_object = if is_doubted {
+                now < *self.doubted.entry(peer.node()).or_insert(now) + self.time_to_object
+            } else {
+                self.doubted.remove(&peer.node());
+                false
+            };
             let state = match (member.state(), same.map(|before| before.state)) {
                 (_, Some(state @ MemberState::Left(_))) => state,
                 _ if peer.left => MemberState::Left(now),
                 (State::Down, Some(state @ MemberState::Dead(_))) => state,
+                (State::Down, _) if may_object && !peer.is_evicted() => MemberState::Suspect,
                 (State::Down, _) => MemberState::Dead(now),
                 (State::Alive, _) => MemberState::Alive,
                 (State::Suspect, _) => MemberState::Suspect,
