@@ -126,7 +126,7 @@ pub(crate) async fn start(
     let certificates = Arc::new(certificates);
     let status = membership.as_ref().map(|membership| Arc::clone(&membership.status));
     let listeners: Arc<[_]> = sockets.listeners.into();
-    tasks::start(&node, &network, membership.as_ref(), stores.queues, &stop);
+    tasks::start(&node, &network, membership.as_ref(), stores.queues, config.cluster.timing_factor, &stop);
     base_task::service("certificates", &stop, Arc::clone(&certificates).watch(stop.clone()));
     let metadata = metadata::Parts {
         node: &node,

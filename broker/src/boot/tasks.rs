@@ -19,13 +19,14 @@ pub(super) fn start(
     network: &Network,
     membership: Option<&Arc<Membership>>,
     queues: StoreQueues,
+    timing_factor: u32,
     stop: &CancellationToken,
 ) {
     tasks::start(node, queues, stop);
     service("clock", stop, Arc::clone(&network.clock).run(stop.clone()));
     service("disk space", stop, run_disk(Arc::clone(&node.disk), stop.clone()));
     let cluster = membership.map(|membership| membership.cluster.clone());
-    service("dead nodes", stop, cluster::run_dead_nodes(Arc::clone(node), cluster, stop.clone()));
+    service("dead nodes", stop, cluster::run_dead_nodes(Arc::clone(node), cluster, timing_factor, stop.clone()));
     if let Some(membership) = membership {
         start_in_cluster(membership, node, network, stop);
     }
