@@ -73,6 +73,8 @@ pub struct Member {
     pub to_inboxes: Arc<Doubtful>,
     /// Access of the node to the Raft group of the subscription routes. A test can let single commands fail.
     pub to_routes: Arc<Doubtful>,
+    /// Route store as the task that requests confirmations sees it.
+    pub to_confirm: Arc<Doubtful>,
     /// Access of the node to the Raft group of the retained messages. A test can let single commands fail.
     pub to_retained: Arc<Doubtful>,
 }
@@ -368,7 +370,8 @@ impl Cluster {
                 timing_factor,
             });
             events.connect(&node);
-            let read_by_publish = Arc::new(routes.on(at));
+            let to_confirm = Arc::new(Doubtful::new(routes.on(at)));
+            let read_by_publish = Arc::<Doubtful>::clone(&to_confirm);
             tasks::start(&node, StoreQueues { events: event_queues, routes_lost, read_by_publish }, &stop);
             let shards = Arc::clone(&node.shards);
             for index in 0..shards.len() {
@@ -389,7 +392,7 @@ impl Cluster {
             let (setup, metrics) = (Arc::new(setup), Arc::clone(&node.metrics));
             let acceptor = Acceptor { setup, connections, shards, limit, rate, metrics };
             listener::start(socket, acceptor, stop.clone()).unwrap();
-            members.push(Member { node, at, to_inboxes, to_routes, to_retained });
+            members.push(Member { node, at, to_inboxes, to_routes, to_confirm, to_retained });
         }
         let cluster = Self { links, inboxes, ranges, members, clock: skipping, calendar, stop };
         cluster.all_alive();

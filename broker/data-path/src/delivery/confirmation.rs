@@ -246,7 +246,12 @@ impl Confirmation {
                 }
                 Some(range) = repairs.answered() => {
                     requests = JoinSet::new();
-                    repairs.repair_range(&node, range).await;
+                    let now = Lineages { routes: routes.lineage(), sessions: node.inbox.lineages() };
+                    if repairs.must_wait(&*routes, &now).await {
+                        repairs.postpone(range);
+                    } else {
+                        repairs.repair_range(&node, range).await;
+                    }
                 }
                 () = self.wanted.notified(), if has_room => {
                     if !requests.is_empty() && last.elapsed() < interval {

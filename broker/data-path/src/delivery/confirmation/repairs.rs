@@ -67,16 +67,24 @@ impl Repairs {
         self.answers.join_next().await?.ok()
     }
 
-    /// Returns whether the repair has to wait, because the recovery of a session range is about to be undone. Until
-    /// then, this node sees sessions that the rest of the cluster doesn't use, and would remove valid routes.
+    /// Returns whether the repair has to wait, because a recovery is about to be undone. With recovered sessions, it
+    /// would remove valid routes. With recovered routes, it would add the cluster's sessions to a store with outdated
+    /// users, so that the clients of a deleted tenant could reach the sessions of a later one (P13).
     pub(super) async fn must_wait(&mut self, routes: &dyn RangeClient, now: &Lineages) -> bool {
         let recovered: Vec<_> = now.sessions.iter().copied().filter(is_recovered).collect();
-        let asked: Vec<_> = recovered.iter().map(|range| routes.is_outlasted(*range)).collect();
+        let all = recovered.iter().copied().chain(now.routes.filter(is_recovered));
+        let asked: Vec<_> = all.map(|range| routes.is_outlasted(range)).collect();
         let is_outlasted = join_all(asked).await.contains(&true);
         if is_outlasted {
             self.unchecked.extend(recovered.iter().map(|range| range.id));
         }
         is_outlasted
+    }
+
+    /// Leaves a range that has [answered](Self::answered) to the next [`Self::repair`].
+    pub(super) fn postpone(&mut self, range: u64) {
+        self.silent.remove(&range);
+        self.unchecked.insert(range);
     }
 
     /// Checks the routes that the recoveries in `now` may have affected.
@@ -161,6 +169,27 @@ mod tests {
         let after = |checked| Repairs { sessions: BTreeMap::from([(0, checked)]), ..Repairs::default() };
         assert!(!after(recovered).are_done(&now));
         assert!(after(original).are_done(&now) && Repairs::default().are_done(&now));
+    }
+
+    #[tokio::test]
+    async fn routes_whose_recovery_is_being_undone_get_no_sessions_and_no_confirmation() {
+        let cluster = Cluster::start(2).await;
+        let (node, routes) = (&cluster.members[0].node, &cluster.members[0].to_confirm);
+        let mut device = cluster.connect(0, persistent(Version::V5, "device")).await;
+        device.subscribe("a", QoS::AtLeastOnce).await;
+        // The recovered route store has never heard of this session.
+        node.dist.sweep(&|_, _, _| false).await.unwrap();
+        let count = node.dist.route_count();
+        let recovered = RangeId { id: 0, lineage: 1, epoch: 1 }.recovered(node.clock.wall(), 0, 1);
+        *routes.outlasted.lock() = Some(recovered);
+        *routes.id.lock() = Some(recovered);
+        // Earlier confirmations lapse.
+        cluster.skip(Duration::from_secs(2));
+        assert!(timeout(Duration::from_millis(300), node.confirm_routes()).await.is_err());
+        assert_eq!(node.dist.route_count(), count);
+        *routes.outlasted.lock() = None;
+        node.confirm_routes().await.unwrap();
+        assert!(node.dist.route_count() > count);
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
