@@ -80,6 +80,8 @@ pub struct Tenants {
     pub groups: ArcSwap<Groups>,
     /// Session numbers that the deletions of tenants have recorded, by tenant and range.
     pub deleted: ArcSwap<HashMap<TenantId, BTreeMap<u64, u64>>>,
+    /// Generation of each name whose tenant was ever deleted.
+    pub generations: ArcSwap<HashMap<TenantId, u32>>,
     /// Tenants whose deletion record can't be read. Their data may be that of an earlier tenant with the same name.
     pub damaged_deletions: ArcSwap<HashSet<TenantId>>,
     shards: usize,
@@ -99,6 +101,7 @@ impl Tenants {
             compete,
             groups,
             deleted,
+            generations: ArcSwap::default(),
             damaged_deletions,
             shards,
         }
@@ -131,6 +134,12 @@ impl Tenants {
     /// Returns the current settings of a tenant.
     pub fn settings(&self, id: &TenantId) -> Guard<Arc<Settings>> {
         if *id == self.default.id { self.default.settings() } else { self.find(id).settings() }
+    }
+
+    /// Returns a number that rises with each deletion of a tenant with this name. It is 0 until all nodes can read it
+    /// in a batch.
+    pub(crate) fn generation(&self, id: &TenantId) -> u32 {
+        self.generations.load().get(id).copied().unwrap_or(0)
     }
 
     /// Returns whether nobody may read the data of a tenant, because its deletion record is damaged.

@@ -133,11 +133,12 @@ fn apply(node: &Node, records: impl Iterator<Item = (TenantId, String)>) {
     let before = node.tenants.damaged_deletions.load_full();
     node.tenants.damaged_deletions.store(Arc::new(before.union(&damaged).cloned().collect()));
     let generations = Arc::new(generations);
+    let is_any_replaced = node.tenants.generations.swap(Arc::clone(&generations)) != generations;
     node.retain.set_generations(Arc::clone(&generations));
     node.inbox.streams().set_generations(generations);
     node.tenants.deleted.store(Arc::new(sessions));
     node.tenants.damaged_deletions.store(Arc::new(damaged));
-    if is_any_damaged {
+    if is_any_damaged || is_any_replaced {
         node.recheck_access();
     }
 }
@@ -194,6 +195,15 @@ mod tests {
         apply_one(node, r#"{"sessions":{"0":1},"generation":1}"#);
         assert_eq!(readable(node).await, (0, 0));
         until("the retained message is removed", || node.retain.topic_count() == 0).await;
+    }
+
+    #[tokio::test]
+    async fn a_record_disconnects_the_earlier_clients_of_a_tenant_that_never_seemed_disabled() {
+        let cluster = Cluster::start(1).await;
+        let mut device = cluster.connect(0, clean(Version::V5, "device")).await;
+        apply_one(&cluster.members[0].node, r#"{"sessions":{},"generation":1}"#);
+        let end = device.answer().await;
+        assert!(matches!(&end, Some(Packet::Disconnect(it)) if it.reason_code == ReasonCode::NotAuthorized), "{end:?}");
     }
 
     #[tokio::test]

@@ -216,7 +216,7 @@ impl Shard {
             conn.report.refusal = Some(Reason::CertificateRevoked);
             return Some(ReasonCode::NotAuthorized);
         }
-        if conn.is_open() && conn.identity.principal.is_some() && conn.identity.has_lost_tenant() {
+        if conn.is_open() && conn.identity.principal.is_some() && conn.identity.has_lost_tenant(&self.node.tenants) {
             conn.report.refusal = Some(Reason::TenantDisabled);
             return Some(ReasonCode::NotAuthorized);
         }

@@ -282,7 +282,7 @@ impl Shard {
     fn is_shut_out(&self, conn: &mut Conn) -> bool {
         self.find_ban(conn, None).is_some()
             || conn.has_revoked_certificate()
-            || conn.identity.has_lost_tenant()
+            || conn.identity.has_lost_tenant(&self.node.tenants)
             || !conn.identity.permissions(&self.node.access).may_connect()
     }
 
