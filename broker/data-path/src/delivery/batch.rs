@@ -11,6 +11,7 @@
 //!
 //! - one byte with the kind of the receivers ([`BatchTarget`]) and with flags
 //! - the connection of the publisher, if a flag announces it
+//! - the generation of the tenant, if a flag announces it; release 0.3.0 knows only generation 0, which has no flag
 //! - the tenant
 //! - the receivers: a shared subscription, or a client; nothing for [`BatchTarget::Subscribers`]
 //! - the length of the message in four bytes, and the message itself
@@ -30,6 +31,8 @@ const FORMAT_WITH_ACCESS: u8 = 3;
 const SUBSCRIBERS: u8 = 1;
 const GROUP: u8 = 2;
 const CLIENT: u8 = 3;
+/// Flag in the first byte of a message: the generation of the tenant follows.
+const HAS_GENERATION: u8 = 0x20;
 /// Flag in the first byte of a message: the number of the publisher's connection follows.
 const HAS_CONNECTION: u8 = 0x40;
 /// Flag in the first byte of a message: the publisher connected less than 20 s ago.
@@ -50,6 +53,8 @@ pub(crate) enum BatchTarget {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct BatchMessage {
     pub(crate) tenant: TenantId,
+    /// [Generation](crate::tenants::Tenants::generation) of the tenant in which the message was published.
+    pub(crate) generation: u32,
     pub(crate) target: BatchTarget,
     pub(crate) message: Message,
     /// Connection of the publisher; `None` for messages of the broker itself.
@@ -92,6 +97,7 @@ impl NodeBatch {
     pub(crate) fn push(
         &mut self,
         tenant: &TenantId,
+        generation: u32,
         target: &BatchTarget,
         message: &Message,
         source: Option<PublisherConnection>,
@@ -107,6 +113,7 @@ impl NodeBatch {
             BatchTarget::Group(_) => GROUP,
             BatchTarget::Client { .. } => CLIENT,
         };
+        let kind = if generation == 0 { kind } else { kind | HAS_GENERATION };
         match source {
             None => body.put_u8(kind),
             Some(PublisherConnection { connection, is_recent }) => {
@@ -115,6 +122,9 @@ impl NodeBatch {
                 put_varint(body, connection.incarnation);
                 put_varint(body, connection.number);
             }
+        }
+        if generation > 0 {
+            put_varint(body, u64::from(generation));
         }
         put_prefixed(body, tenant.as_str().as_bytes());
         match target {
@@ -185,8 +195,10 @@ impl BatchReader {
             let connection = ConnectionOrder { incarnation: r.varint()?, number: r.varint()? };
             Some(PublisherConnection { connection, is_recent: kind & IS_RECENT != 0 })
         };
+        let value = if kind & HAS_GENERATION == 0 { 0 } else { r.varint()? };
+        let generation = u32::try_from(value).map_err(|_| WireError::Invalid { what: "a generation", value })?;
         let tenant = TenantId::new(r.text("tenant")?).map_err(|_| WireError::Text("tenant"))?;
-        let target = match kind & !(HAS_CONNECTION | IS_RECENT) {
+        let target = match kind & !(HAS_GENERATION | HAS_CONNECTION | IS_RECENT) {
             SUBSCRIBERS => BatchTarget::Subscribers,
             GROUP => match SubscriptionFilter::decode(r)? {
                 SubscriptionFilter::Shared(shared) => BatchTarget::Group(shared),
@@ -206,7 +218,7 @@ impl BatchReader {
             other => return Err(WireError::Invalid { what: "the kind of a message", value: u64::from(other) }),
         };
         let length = r.bytes(4)?.iter().fold(0_usize, |length, byte| length << 8 | usize::from(*byte));
-        Ok(BatchMessage { tenant, target, message: Message::decode(r.bytes(length)?)?, source })
+        Ok(BatchMessage { tenant, generation, target, message: Message::decode(r.bytes(length)?)?, source })
     }
 }
 
@@ -265,8 +277,9 @@ mod tests {
                 let (target, message) = (aims()[at % 3].clone(), message(payload));
                 let connection = ConnectionOrder { incarnation: 3, number: at as u64 };
                 let source = (at % 4 > 0).then_some(PublisherConnection { connection, is_recent: at % 4 == 3 });
-                prop_assert_eq!(batch.push(&tenant, &target, &message, source) as usize, at);
-                sent.push(BatchMessage { tenant: tenant.clone(), target, message, source });
+                let generation = [0, 1, 0, 300, u32::MAX][at % 5];
+                prop_assert_eq!(batch.push(&tenant, generation, &target, &message, source) as usize, at);
+                sent.push(BatchMessage { tenant: tenant.clone(), generation, target, message, source });
             }
             let (body, count) = batch.take(changes);
             prop_assert_eq!(count as usize, sent.len());

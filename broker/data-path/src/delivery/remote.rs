@@ -223,11 +223,14 @@ fn redirect(node: &Arc<Node>, to: NodeId, body: &Bytes, missed: Option<Bytes>, m
     let Ok(batch) = BatchReader::new(body.clone()) else { return };
     let mut lost = 0;
     for (at, record) in (0_u64..).zip(batch) {
-        let Ok(BatchMessage { tenant, target, message, .. }) = record else { break };
+        let Ok(BatchMessage { tenant, generation, target, message, .. }) = record else { break };
         if missed.as_ref().is_some_and(|missed| !missed.contains(&at)) {
             continue;
         }
         match target {
+            _ if generation < node.tenants.generation(&tenant) => {
+                node.metrics.node().dropped.inc(counters::TENANT_DISABLED);
+            }
             // A node that has answered did not deliver the message, so the next attempt can't duplicate it.
             BatchTarget::Group(shared) if missed.is_some() || tried.len() < TRIES => {
                 let message = Arc::new(message);
@@ -260,7 +263,7 @@ impl Node {
         tried: &[NodeId],
     ) {
         let mut batch = NodeBatch::default();
-        batch.push(tenant, target, message, None);
+        batch.push(tenant, self.tenants.generation(tenant), target, message, None);
         if tried.is_empty() {
             return self.other_nodes.send(self, to, &mut batch);
         }

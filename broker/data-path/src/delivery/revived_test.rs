@@ -125,3 +125,22 @@ async fn a_retained_message_whose_commit_is_heard_after_a_deletion_reaches_no_se
     publisher.publish(publish("a", "own", QoS::AtLeastOnce, 2)).await;
     assert_eq!(later.payload().await, "own");
 }
+
+#[tokio::test]
+async fn a_message_from_a_node_that_missed_a_deletion_reaches_no_client_of_the_later_tenant() {
+    for filter in ["a", "$share/workers/a"] {
+        let cluster = Cluster::start(2).await;
+        let (stale, informed) = (&cluster.members[0].node, &cluster.members[1].node);
+        let generations = Arc::new(HashMap::from([(TenantId::default(), 1)]));
+        let mut old = cluster.connect(0, clean(Version::V5, "old")).await;
+        informed.tenants.generations.store(Arc::clone(&generations));
+        let mut later = cluster.connect(1, clean(Version::V5, "later")).await;
+        later.subscribe(filter, QoS::AtLeastOnce).await;
+        old.publish(publish("a", "stale", QoS::AtLeastOnce, 1)).await;
+        until("the message is dropped", || informed.metrics.node().dropped.get(counters::TENANT_DISABLED) == 1).await;
+        stale.tenants.generations.store(generations);
+        let mut new = cluster.connect(0, clean(Version::V5, "new")).await;
+        new.publish(publish("a", "own", QoS::AtLeastOnce, 1)).await;
+        assert_eq!(later.payload().await, "own");
+    }
+}

@@ -56,13 +56,11 @@ impl Shard {
     pub(super) fn pack(
         &self,
         tenant: &TenantId,
+        generation: u32,
         message: &Message,
         source: PublisherConnection,
         nodes: &mut Vec<(NodeId, BatchTarget)>,
     ) {
-        if nodes.is_empty() {
-            return;
-        }
         for (node, target) in nodes.drain(..) {
             if self.outgoing.oldest.get().is_none() {
                 self.outgoing.oldest.set(Some(Instant::now()));
@@ -73,7 +71,7 @@ impl Shard {
                 batches.len() - 1
             });
             let batch = &mut batches[index].1;
-            batch.push(tenant, &target, message, Some(source));
+            batch.push(tenant, generation, &target, message, Some(source));
             if batch.len() >= NODE_BATCH_BYTES {
                 drop(batches);
                 self.send_batches();
@@ -157,7 +155,7 @@ mod tests {
             publisher: None,
         };
         let mut to = vec![(cluster.members[1].node.run.node, BatchTarget::Subscribers)];
-        shard.pack(&TenantId::default(), &message, source, &mut to);
+        shard.pack(&TenantId::default(), 0, &message, source, &mut to);
     }
 
     #[tokio::test]

@@ -388,10 +388,14 @@ impl Courier for ShardCourier<'_> {
 
     #[inline]
     fn to_nodes(&mut self, tenant: &TenantId, message: &Message, nodes: &mut Vec<(NodeId, BatchTarget)>) {
+        if nodes.is_empty() {
+            return;
+        }
         if let Some(share) = self.share {
             share.handed_over.borrow_mut().count_for_nodes(nodes, message.payload.len());
         }
-        self.shard.pack(tenant, message, self.source, nodes);
+        let generation = self.conn.borrow().identity.generation;
+        self.shard.pack(tenant, generation, message, self.source, nodes);
     }
 
     fn chain(&mut self) -> Option<Chain> {

@@ -113,7 +113,7 @@ fn in_words(cause: &str) -> &'static str {
         "stream_retention" => "A stream removed the message before a consumer group read it",
         "stream_skipped" => "An operator or a worker skipped the message in a stream",
         "stream_refused" => "A stream was being restored, or too small for the message",
-        "tenant_disabled" => "The will belongs to a disabled tenant",
+        "tenant_disabled" => "The will or message belongs to a disabled or deleted tenant",
         "will_outdated" => "The will was in an archive or a backup, and its client had reconnected",
         "bridge_left_out" => "A bridge did not forward the message",
         "disk_alarm" => "The disk was too full: delivered, but not retained",

@@ -70,7 +70,7 @@ impl OtherNodes {
         {
             let live = node.live_read();
             for (at, record) in (0_u64..).zip(batch.into_iter().flatten()) {
-                let BatchMessage { tenant, target: batch_target, message, source } = match record {
+                let BatchMessage { tenant, generation, target: batch_target, message, source } = match record {
                     Ok(record) => record,
                     Err(error) => {
                         warn_of_unreadable(from, &error);
@@ -78,8 +78,15 @@ impl OtherNodes {
                     }
                 };
                 delivered.messages += 1;
+                let is_shared = matches!(batch_target, BatchTarget::Group(_));
+                delivered.wants_answer |= is_shared;
+                // The clients of this node belong to a later tenant with the same name (P13).
+                if generation < node.tenants.generation(&tenant) {
+                    node.metrics.node().dropped.inc(counters::TENANT_DISABLED);
+                    continue;
+                }
                 // The members of a shared subscription get its messages in any order.
-                let is_late = !matches!(batch_target, BatchTarget::Group(_))
+                let is_late = !is_shared
                     && message
                         .publisher
                         .as_ref()
@@ -91,13 +98,10 @@ impl OtherNodes {
                 }
                 match batch_target {
                     BatchTarget::Subscribers => live.matches(&tenant, &message, None, Matching::Direct, &mut targets),
-                    BatchTarget::Group(shared) => {
-                        delivered.wants_answer = true;
-                        match live.pick(&tenant, &shared, &message, &node.access) {
-                            Some(target) => targets.push(target),
-                            None => put_varint(&mut delivered.answer, at),
-                        }
-                    }
+                    BatchTarget::Group(shared) => match live.pick(&tenant, &shared, &message, &node.access) {
+                        Some(target) => targets.push(target),
+                        None => put_varint(&mut delivered.answer, at),
+                    },
                     BatchTarget::Client { client, retain, identifiers } => {
                         let session = node.registry.find(&ClientKey { tenant, client });
                         let target =
