@@ -4,7 +4,7 @@ use super::{Nodes, ending};
 use crate::services::deleted_data;
 use crate::services::editor::Editor;
 use crate::services::errors::refused;
-use crate::services::tenants::{begin_deletion, finish_deletion, is_disabled};
+use crate::services::tenants::{begin_deletion, confirm_disabled, finish_deletion, is_disabled};
 use base_types::{Message, QoS, TenantId};
 use bytes::Bytes;
 use futures_util::future::join_all;
@@ -146,13 +146,13 @@ impl Nodes {
     }
 
     /// Returns a tenant that is being deleted. An operator may have enabled it again meanwhile.
-    fn disabled(&self, name: String) -> Result<TenantId, AskError> {
+    async fn disabled(&self, name: String) -> Result<TenantId, AskError> {
         let id = id(name)?;
-        if self.node.tenants.settings(&id).enabled { Err(was_enabled(&id)) } else { Ok(id) }
+        if confirm_disabled(&self.metadata.store, &id).await? { Ok(id) } else { Err(was_enabled(&id)) }
     }
 
     pub(super) async fn end_sessions_of_tenant(&self, name: String) -> Result<u64, AskError> {
-        let (id, until) = (self.disabled(name)?, Instant::now() + STEP_WITHIN);
+        let (id, until) = (self.disabled(name).await?, Instant::now() + STEP_WITHIN);
         let (mut ended, mut after) = (0, None);
         while Instant::now() < until {
             let sessions = self.node.inbox.list(&id, after.as_ref(), AT_ONCE);
@@ -179,7 +179,7 @@ impl Nodes {
     }
 
     pub(super) async fn delete_tenant(&self, editor: &Editor<'_>, name: String) -> Result<DeletedTenant, AskError> {
-        let (id, node) = (self.disabled(name)?, &self.node);
+        let (id, node) = (self.disabled(name).await?, &self.node);
         node.inbox.linearize().await.map_err(failed)?;
         // In this order, a recovery in between can't pair its Raft group with the higher count of the one before.
         let groups = node.inbox.lineages();

@@ -13,7 +13,7 @@ use hermod_data_path::tenants::quotas::Quota;
 use inbox_store::TenantLimits;
 use management::AskError;
 use management::Condition;
-use metadata_store::{Draft, Key, Row, Scope, Table, View};
+use metadata_store::{Draft, Key, Row, Scope, Store, Table, View};
 use mqtt_session::Settings;
 use node_config::{NodeConfig, Overrides, SettingError, override_setting, plain_setting, setting_name};
 use parking_lot::Mutex;
@@ -77,6 +77,16 @@ fn storage_quota(defaults: &Settings, in_file: Option<&Overrides>, set: &Overrid
 /// Returns whether an operator has disabled a tenant, and makes the change depend on that.
 pub(crate) fn is_disabled(draft: &mut Draft<'_>, tenant: &TenantId) -> bool {
     draft.get(&key(tenant, ENABLED)).is_some_and(|row| row.value == r#""false""#)
+}
+
+/// Returns whether a tenant is disabled, once this node has all committed changes. Until then, a pending deletion may
+/// come from a removed token, or be meant for an earlier tenant with this name.
+pub(crate) async fn confirm_disabled(store: &Store, tenant: &TenantId) -> Result<bool, AskError> {
+    if !Box::pin(store.catch_up()).await {
+        let why = "the route store has no quorum, so this node deletes no data of the tenant; try again";
+        return Err(AskError::Failed(why.to_owned()));
+    }
+    Ok(store.view().cached_row(&key(tenant, ENABLED)).is_some_and(|row| row.value == r#""false""#))
 }
 
 /// Begins to delete a tenant: disables it, removes its tokens, and keeps anybody from adding users or tokens.

@@ -3,7 +3,7 @@
 use super::*;
 use crate::services::deleted_data;
 use crate::services::deletions::Deletions;
-use crate::services::tenants::begin_deletion;
+use crate::services::tenants::{begin_deletion, confirm_disabled};
 use base_kv_api::testing::MemGroup;
 use base_kv_api::{ApplyCx, Coproc, KvError, KvRead, KvSpace};
 use base_types::{ManualClock, NodeId, WallMs};
@@ -183,4 +183,21 @@ async fn a_writer_learns_of_each_later_deletion_of_its_tenant_or_fails() {
     assert!(is_stopped(Some("acme")).await && is_stopped(None).await, "the name was reused");
     assert!(!is_stopped(Some("other")).await);
     assert!(Deletions::learn(&nodes.cut_off, Some("acme")).await.is_err());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_pending_deletion_by_a_removed_token_may_remove_no_data() {
+    let (nodes, token) = (Partition::new().await, Key::new(Table::Tokens, &TenantId::default(), "leaked"));
+    nodes.commit(|draft| draft.put(token.clone(), "{}".to_owned(), None)).await;
+    assert!(nodes.heal().await.is_empty());
+    let version = nodes.cut_off.view().cached_row(&token).unwrap().version;
+    nodes.group.hold(1);
+    nodes.commit(|draft| assert!(draft.remove(&token))).await;
+    let editor = Editor::new(&nodes.cut_off, None, Author { token: Some((token, version)), ..Author::default() });
+    change(&editor, |draft| begin_deletion(draft, &acme())).await.unwrap();
+    assert!(confirm_disabled(&nodes.cut_off, &acme()).await.is_err());
+    nodes.group.release(1);
+    assert_eq!(confirm_disabled(&nodes.cut_off, &acme()).await, Ok(false));
+    nodes.commit(|draft| begin_deletion(draft, &acme())).await;
+    assert_eq!(confirm_disabled(&nodes.cut_off, &acme()).await, Ok(true));
 }
