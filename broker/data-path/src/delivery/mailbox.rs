@@ -7,7 +7,7 @@ use inbox_api::{SessionVersion, WillFate};
 use mqtt_codec::ReasonCode;
 use parking_lot::Mutex;
 use smallvec::SmallVec;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, oneshot};
@@ -20,6 +20,7 @@ pub(crate) struct Mailbox {
     /// Size of the messages in the queue, in bytes. A message counts once for each command that contains it, and
     /// [`DELIVERY_BYTES`] for each receiver.
     bytes: AtomicUsize,
+    withholds_much: AtomicBool,
 }
 
 /// Size of the messages that wait for one shard, in bytes, above which all shards stop reading from publishers. This
@@ -125,9 +126,14 @@ impl Mailbox {
         self.arrived.notify_one();
     }
 
-    /// Returns whether publishers must wait until the shard has taken its commands.
+    /// Records whether too many of the messages that the shard has taken wait until it has caught up.
+    pub(crate) fn set_withholds_much(&self, withholds_much: bool) {
+        self.withholds_much.store(withholds_much, Ordering::Relaxed);
+    }
+
+    /// Returns whether publishers must wait until the shard has taken its commands, or withholds fewer messages.
     pub(crate) fn is_congested(&self) -> bool {
-        self.bytes.load(Ordering::Relaxed) > BYTES_HIGH
+        self.bytes.load(Ordering::Relaxed) > BYTES_HIGH || self.withholds_much.load(Ordering::Relaxed)
     }
 
     /// Moves all commands to `into`, which must be empty. The memory of `into` is used for the next commands. Returns

@@ -8,6 +8,9 @@
 //! If no confirmation comes in time for a marked message, the shard drops it and delivers the unmarked ones behind it.
 //! Once it has caught up, it disconnects the clean sessions that missed a message, so that they read the retained
 //! messages again (P11).
+//!
+//! Above [`BYTES_HIGH`], the shard counts as congested, so publishers wait. That stops neither the messages that are on
+//! their way nor those from the retained message store, so above [`BYTES_MAX`] it drops new ones in the same way (P6).
 
 use super::connection::Conn;
 use super::deliver::Frames;
@@ -25,24 +28,34 @@ use mqtt_session::Event;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::pin::pin;
-use std::rc::Rc;
+use std::rc::{self, Rc};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{sleep, timeout};
 
-/// Size of a shard's withheld messages, in bytes, above which they wait only as long as a working leader may need.
+/// Size of a shard's withheld messages, in bytes, above which publishers wait. The messages then wait only as long as
+/// a working leader may need, so that publishers continue without a quorum.
 const BYTES_HIGH: usize = 32 << 20;
+/// Size above which a shard drops messages instead of withholding them. Each node may have 16 MiB on their way.
+const BYTES_MAX: usize = 128 << 20;
 /// Wait of a message between distant nodes, in multiples of `Confirmation::timeout`. It outlasts an election.
 const WAIT_TIMEOUTS: u32 = 3;
 
+/// Copy of a message that its waiting receivers share. The original would keep a whole batch or read buffer allocated.
+struct Kept(Arc<Message>);
+
+impl Kept {
+    fn bytes(&self) -> usize {
+        size_of::<Message>() + self.0.cost()
+    }
+}
+
 struct Waiting {
-    message: Arc<Message>,
+    message: Rc<Kept>,
     target: Target,
     authorize: Authorize,
     since: Instant,
-    /// Share of this entry in [`Withheld::bytes`].
-    bytes: usize,
 }
 
 /// Messages that wait until a shard has the current users, rules, bans and tenants.
@@ -53,10 +66,10 @@ pub(super) struct Withheld {
     /// Whether a client has missed a message during this wait.
     has_missed: Cell<bool>,
     messages: RefCell<BTreeMap<SessionRef, Vec<Waiting>>>,
-    /// Size of `messages`.
+    /// Size of `messages`. A message counts once, until its last receiver stops waiting.
     bytes: Cell<usize>,
-    /// Message that was withheld last. Its size counts once for all its receivers.
-    last: RefCell<Weak<Message>>,
+    /// Message that was withheld last. Its next receivers get the same copy.
+    last: RefCell<(Weak<Message>, rc::Weak<Kept>)>,
     /// Value of `Confirmation::resumed` with which the shard has last caught up, and the time until which that
     /// holds without a newer confirmation.
     caught_up: Cell<Option<(u64, Instant)>>,
@@ -68,6 +81,33 @@ impl Withheld {
     #[inline]
     pub(super) fn has(&self, session: SessionRef) -> bool {
         self.is_catching_up.get() && self.messages.borrow().contains_key(&session)
+    }
+
+    /// Returns the copy of a message for one more receiver, and counts its size.
+    fn keep(&self, message: &Arc<Message>) -> Rc<Kept> {
+        self.bytes.set(self.bytes.get() + size_of::<Waiting>());
+        let mut last = self.last.borrow_mut();
+        if last.0.as_ptr() == Arc::as_ptr(message)
+            && let Some(kept) = last.1.upgrade()
+        {
+            return kept;
+        }
+        let kept = Rc::new(Kept(Arc::new(message.detached())));
+        self.bytes.set(self.bytes.get() + kept.bytes());
+        *last = (Arc::downgrade(message), Rc::downgrade(&kept));
+        kept
+    }
+
+    /// Undoes one call of [`Self::keep`], and returns the message.
+    fn release(&self, kept: Rc<Kept>) -> Arc<Message> {
+        let message = Arc::clone(&kept.0);
+        let freed = Rc::into_inner(kept).map_or(0, |kept| kept.bytes());
+        self.bytes.set(self.bytes.get() - size_of::<Waiting>() - freed);
+        message
+    }
+
+    fn is_high(&self) -> bool {
+        self.bytes.get() > BYTES_HIGH
     }
 }
 
@@ -116,21 +156,22 @@ impl Shard {
     ) {
         self.begin_catch_up();
         let withheld = &self.withheld;
-        let is_repeated = withheld.last.replace(Arc::downgrade(message)).as_ptr() == Arc::as_ptr(message);
-        let bytes = size_of::<Waiting>() + if is_repeated { 0 } else { size_of::<Message>() + message.cost() };
-        withheld.bytes.set(withheld.bytes.get() + bytes);
-        let waiting = Waiting { message: Arc::clone(message), target, authorize, since, bytes };
+        if withheld.bytes.get() > BYTES_MAX {
+            return self.drop_withheld(target.session);
+        }
+        let waiting = Waiting { message: withheld.keep(message), target, authorize, since };
         withheld.messages.borrow_mut().entry(waiting.target.session).or_default().push(waiting);
+        self.mailbox.set_withholds_much(withheld.is_high());
     }
 
     /// Delivers the withheld messages of a client whose access is confirmed.
     pub(super) fn deliver_withheld(self: &Rc<Self>, session: SessionRef) {
         let Some(messages) = self.withheld.messages.borrow_mut().remove(&session) else { return };
         let at = self.moment();
-        for Waiting { message, target, bytes, .. } in messages {
-            self.withheld.bytes.set(self.withheld.bytes.get() - bytes);
-            self.deliver(at, &message, target, &mut Frames::new(1));
+        for Waiting { message, target, .. } in messages {
+            self.deliver(at, &self.withheld.release(message), target, &mut Frames::new(1));
         }
+        self.mailbox.set_withholds_much(self.withheld.is_high());
     }
 
     /// Waits until the current users, rules, bans and tenants apply to all clients of this shard.
@@ -157,7 +198,7 @@ impl Shard {
     /// Returns how long a message may wait. Its publisher waits as long for a confirmation, and then gets a PUBACK.
     fn withheld_wait_max(&self) -> Duration {
         let timeout = self.node.confirmation.timeout();
-        if self.withheld.bytes.get() > BYTES_HIGH { timeout / 4 } else { FRESH_WAIT.max(timeout * WAIT_TIMEOUTS) }
+        if self.withheld.is_high() { timeout / 4 } else { FRESH_WAIT.max(timeout * WAIT_TIMEOUTS) }
     }
 
     /// Asks only the route store, because a confirmation also waits for the leader of the session store.
@@ -210,8 +251,8 @@ impl Shard {
         };
         for (session, mut messages) in self.withheld.messages.take() {
             let end = messages.iter().position(stays).unwrap_or(messages.len());
-            for Waiting { message, target, authorize, bytes, .. } in messages.drain(..end) {
-                self.withheld.bytes.set(self.withheld.bytes.get() - bytes);
+            for Waiting { message, target, authorize, .. } in messages.drain(..end) {
+                let message = self.withheld.release(message);
                 match authorize {
                     Authorize::AtOnce => self.deliver(at, &message, target, &mut Frames::new(1)),
                     Authorize::AfterCatchUp => self.drop_withheld(session),
@@ -221,6 +262,7 @@ impl Shard {
                 self.withheld.messages.borrow_mut().insert(session, messages);
             }
         }
+        self.mailbox.set_withholds_much(self.withheld.is_high());
     }
 
     fn drop_withheld(&self, session: SessionRef) {
@@ -229,5 +271,23 @@ impl Shard {
         conn.rare().has_missed = true;
         self.withheld.has_missed.set(true);
         self.report_dropped(&conn, counters::UNAVAILABLE, 1);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::shard::withheld_test::message;
+
+    #[test]
+    fn a_message_counts_once_until_its_last_receiver_stops_waiting() {
+        let (withheld, original) = (Withheld::default(), Arc::new(message(vec![0; 100_000].into())));
+        let (first, second) = (withheld.keep(&original), withheld.keep(&original));
+        assert_eq!(withheld.bytes.get() / 100_000, 1);
+        withheld.release(first);
+        assert_eq!(withheld.bytes.get() / 100_000, 1);
+        let released = withheld.release(second);
+        assert_eq!(withheld.bytes.get(), 0);
+        assert_ne!(released.payload.as_ptr(), original.payload.as_ptr(), "the original may be part of a large buffer");
     }
 }

@@ -1,11 +1,12 @@
 //! Tests of deliveries at a node that receives messages before it learns of access changes.
 
 use crate::delivery::batch::BatchTarget;
-use crate::delivery::mailbox::ShardCommand;
+use crate::delivery::live::Target;
+use crate::delivery::mailbox::{Authorize, ShardCommand};
 use crate::delivery::node::Node;
 use crate::records::counters;
 use crate::testing::{Cluster, Device, Member, clean, publish, until};
-use base_types::{Message, QoS, TenantId, TopicName, WallMs};
+use base_types::{Message, QoS, SubscriptionOptions, TenantId, TopicName, WallMs};
 use bytes::Bytes;
 use inbox_api::WillFate;
 use management::model::BanKind;
@@ -73,18 +74,34 @@ async fn retain(cluster: &Cluster, payload: &'static str) {
     cluster.members[1].node.retain.fresh().await.unwrap();
 }
 
-/// Sends a QoS 0 message from the first node to the second one, and waits until it has reached the shards there.
-async fn forward(cluster: &Cluster, payload: &'static str) {
-    let (from, to) = (&cluster.members[0].node, &cluster.members[1].node);
-    let message = Message {
+pub(super) fn message(payload: Bytes) -> Message {
+    Message {
         topic: TopicName::new("t").unwrap(),
-        payload: Bytes::from_static(payload.as_bytes()),
+        payload,
         qos: QoS::AtMostOnce,
         retain: false,
         properties: Bytes::new(),
         expires_at: None,
         publisher: None,
-    };
+    }
+}
+
+/// Passes `count` marked messages of 1 MB to the shard of the node's only client, and waits until it has taken them.
+async fn flood(node: &Node, count: usize) {
+    let (session, payload) = (node.directory.sessions()[0], Bytes::from(vec![b'x'; 1_000_000]));
+    let target = Target::new(session, SubscriptionOptions::default(), QoS::AtMostOnce, false);
+    for _ in 0..count {
+        let (message, targets) = (Arc::new(message(payload.clone())), std::iter::once(target.clone()).collect());
+        let authorize = Authorize::AfterCatchUp;
+        node.shards[usize::from(session.shard)].send(ShardCommand::Deliver { message, targets, authorize });
+    }
+    node.shards_have_delivered().await;
+}
+
+/// Sends a QoS 0 message from the first node to the second one, and waits until it has reached the shards there.
+async fn forward(cluster: &Cluster, payload: &'static str) {
+    let (from, to) = (&cluster.members[0].node, &cluster.members[1].node);
+    let message = message(Bytes::from_static(payload.as_bytes()));
     from.send_to_node(to.run.node, &TenantId::default(), &BatchTarget::Subscribers, &message, &[]);
     from.other_nodes.has_delivered(to.run.node).await;
     to.shards_have_delivered().await;
@@ -179,17 +196,30 @@ async fn a_message_that_arrives_at_the_end_of_a_long_wait_is_delivered() {
 }
 
 #[tokio::test]
-async fn a_burst_is_not_dropped_before_a_leader_can_answer() {
+async fn a_burst_makes_publishers_wait_and_is_not_dropped_before_a_leader_can_answer() {
     let (cluster, mut device) = start(4 * PATIENT).await;
     fall_behind(&cluster, |_| {});
-    cluster.members[0].node.set_access_changes(1);
-    let large: &'static str = "x".repeat(1_000_000).leak();
-    for _ in 0..35 {
-        forward(&cluster, large).await;
-    }
-    assert_eq!(cluster.members[1].node.metrics.node().dropped.get(counters::UNAVAILABLE), 0);
+    let node = &cluster.members[1].node;
+    flood(node, 33).await;
+    assert!(!node.is_congested());
+    flood(node, 2).await;
+    assert!(node.is_congested());
     heal(&cluster).await;
-    assert_eq!(device.payload().await.len(), large.len());
+    assert_eq!(device.payload().await.len(), 1_000_000);
+    until("publishers continue", || !node.is_congested()).await;
+    assert_eq!(node.metrics.node().dropped.get(counters::UNAVAILABLE), 0);
+}
+
+#[tokio::test]
+async fn a_full_shard_drops_new_messages_and_lets_publishers_continue_without_a_confirmation() {
+    let (cluster, _device) = start(4 * PATIENT).await;
+    fall_behind(&cluster, |_| {});
+    let node = &cluster.members[1].node;
+    flood(node, 137).await;
+    assert_eq!(node.metrics.node().dropped.get(counters::UNAVAILABLE), 2);
+    cluster.skip(Duration::from_secs(21));
+    until("publishers continue", || !node.is_congested()).await;
+    until("all are counted", || node.metrics.node().dropped.get(counters::UNAVAILABLE) == 137).await;
 }
 
 #[tokio::test]
