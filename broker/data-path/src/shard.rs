@@ -112,6 +112,7 @@ use detach::Waiter;
 use isolation::isolate;
 use mqtt_session::{Action, Event};
 use node_batches::Outgoing;
+use skim::Skims;
 use slab::Slab;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -167,6 +168,7 @@ pub(crate) struct Shard {
     outgoing: Outgoing,
     timers: Timers,
     withheld: Withheld,
+    skims: Skims,
     /// Buffer for the next read of any connection.
     read_buffer: RefCell<BytesMut>,
     /// Empty buffers for the output of connections.
@@ -198,6 +200,7 @@ impl Shard {
             outgoing: Outgoing::new(node.shards.len()),
             timers: Timers::default(),
             withheld: Withheld::default(),
+            skims: Skims::default(),
             read_buffer: RefCell::new(BytesMut::new()),
             spare_buffers: RefCell::default(),
             receivers: RefCell::default(),

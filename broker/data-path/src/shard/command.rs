@@ -127,8 +127,7 @@ impl Shard {
     fn end_live_subscribers(self: &Rc<Self>) {
         for conn in self.connections() {
             if conn.borrow().subscribes_live() {
-                let (reason, will) = (ReasonCode::ServerBusy, WillFate::Publish);
-                self.dispatch_to(&conn, Event::Disconnect { reason, will });
+                self.end_after_missed(&conn);
             }
         }
     }

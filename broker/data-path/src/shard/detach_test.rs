@@ -1,13 +1,19 @@
 //! Tests that a client's DISCONNECT discards its will, whatever else ends the connection at that moment.
 
+use crate::delivery::live::SessionRef;
 use crate::delivery::mailbox::ShardCommand;
+use crate::delivery::node::Node;
+use crate::records::counters;
 use crate::testing::{Cluster, Device, Fate, clean, persistent, publish, until};
 use base_types::{ClientId, ClientKey, QoS, TenantId, TopicName};
 use bytes::Bytes;
 use inbox_api::{DEFERRED_SECS, WillFate};
 use mqtt_codec::{Connect, Disconnect, Packet, ReasonCode, Version, Will};
 use mqtt_session::Settings;
-use std::sync::Arc;
+use std::pin::Pin;
+use std::sync::{Arc, OnceLock};
+use std::task::{Context, Wake, Waker};
+use tokio::sync::oneshot;
 
 pub(super) fn with_will(connect: Connect) -> Connect {
     let will = Will {
@@ -124,4 +130,55 @@ async fn a_connection_that_a_recovery_interrupts_keeps_its_will() {
     let session = node.registry.find(&id).unwrap();
     node.shards[usize::from(session.shard)].send(ShardCommand::Fenced(session, version, ReasonCode::ServerBusy));
     until("the will is pending", || node.inbox.stats().wills == 1).await;
+}
+
+/// Records how many messages a node has dropped, on the thread that wakes it.
+struct Probe(Arc<Node>, OnceLock<u64>);
+
+impl Wake for Probe {
+    fn wake(self: Arc<Self>) {
+        self.1.get_or_init(|| self.0.metrics.node().dropped.get(counters::UNAVAILABLE));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn publishers_with_a_backlog_that_end_at_once_are_skimmed_in_turns() {
+    const PUBLISHERS: u64 = 60;
+    const BACKLOG: u64 = 50;
+    let cluster = Cluster::start(1).await;
+    let (mut watcher, node) = (watch(&cluster).await, &cluster.members[0].node);
+    let of_watcher = node.directory.sessions()[0];
+    let settings = Settings { in_bound_band_width: 100, ..Settings::default() };
+    node.tenants.configure(&[(TenantId::default(), Arc::new(settings))].into());
+    let mut meters = Vec::new();
+    for number in 0..PUBLISHERS {
+        meters.push(cluster.connect(0, with_will(clean(Version::V5, format!("meter{number}").leak()))).await);
+    }
+    let reading =
+        |bytes: usize, qos, id| mqtt_codec::Publish { payload: vec![0; bytes].into(), ..publish("t", "", qos, id) };
+    for meter in &mut meters {
+        // The node reads nothing for 150 s after this message.
+        meter.publish(reading(15_000, QoS::AtLeastOnce, 1)).await;
+        let backlog = (0..BACKLOG).map(|_| Packet::Publish(reading(1000, QoS::AtMostOnce, 0)));
+        meter.send_together(backlog.chain([Packet::Disconnect(Disconnect::default())])).await;
+    }
+
+    let (reason, will) = (ReasonCode::UseAnotherServer, WillFate::Defer { secs: DEFERRED_SECS });
+    let kicks = |shard: u16| -> Vec<ShardCommand> {
+        let is_kicked = |session: &SessionRef| session.shard == shard && *session != of_watcher;
+        let sessions = node.directory.sessions().into_iter().filter(is_kicked);
+        sessions.map(|session| ShardCommand::Kick { session, reason, will, done: None }).collect()
+    };
+    let mut commands = [kicks(0), kicks(1)];
+    let busier = usize::from(commands[1].len() > commands[0].len());
+    let (probe, (barrier, mut passed)) = (Arc::new(Probe(Arc::clone(node), OnceLock::new())), oneshot::channel());
+    assert!(Pin::new(&mut passed).poll(&mut Context::from_waker(&Waker::from(Arc::clone(&probe)))).is_pending());
+    commands[busier].push(ShardCommand::Barrier(barrier));
+    node.shards[busier].send_all(&mut commands[busier]);
+    until("the shard has ended its publishers", || probe.1.get().is_some()).await;
+    assert!(probe.1.get().is_some_and(|skimmed| *skimmed < 15 * BACKLOG), "{:?}", probe.1);
+
+    node.shards[1 - busier].send_all(&mut commands[1 - busier]);
+    until("all are counted", || node.metrics.node().dropped.get(counters::UNAVAILABLE) == PUBLISHERS * BACKLOG).await;
+    assert!(!gets_will(&cluster, &mut watcher).await);
 }

@@ -54,6 +54,8 @@ pub(super) enum Stage {
     Idle,
     /// The bytes are being decoded, and are not in [`Input::bytes`] meanwhile.
     Decoding,
+    /// The session has ended, and its remaining packets wait until they are skimmed. The transport stays until then.
+    Postponed,
     /// The session has ended, and its remaining packets are [skimmed](Shard::skim).
     Skimming,
     /// Further bytes have no effect, because the packets have ended or their boundaries are unknown.

@@ -3,7 +3,7 @@
 use super::Shard;
 use super::connection::{Conn, Phase};
 use super::isolation::isolate;
-use super::read::Step;
+use super::read::{Stage, Step};
 use super::turns::TURN;
 use crate::records::counters;
 use mqtt_session::Event;
@@ -142,6 +142,7 @@ impl Shard {
                 conn.phase = Phase::Lingering(now + LINGER);
                 self.schedule(conn, now);
             }
+            Phase::Lingering(_) | Phase::Gone if conn.input.stage == Stage::Postponed => return Poll::Pending,
             Phase::Lingering(_) => {
                 self.skim_while_lingering(conn);
                 conn.input.bytes.reserve(1024);

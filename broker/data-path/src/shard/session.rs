@@ -110,7 +110,7 @@ impl Shard {
                     Action::Subscribe { op, entries } => self.subscribe(conn, op, entries),
                     Action::Unsubscribe { op, filters } => self.unsubscribe(conn, op, filters),
                     Action::Detach { expiry_secs, will } => {
-                        let has_disconnected = self.skim_last_packets(conn, at.now);
+                        let has_disconnected = self.skim_last_packets(conn, at.now, will);
                         self.detach(conn, expiry_secs, if has_disconnected { WillFate::Discard } else { will });
                     }
                     Action::Leave(unfinished) => conn.rare().unfinished = Some(unfinished),

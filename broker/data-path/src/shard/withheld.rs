@@ -21,10 +21,7 @@ use crate::delivery::live::{SessionRef, Target};
 use crate::delivery::mailbox::{Authorize, ShardCommand};
 use crate::records::counters;
 use base_types::Message;
-use inbox_api::WillFate;
 use management::Condition;
-use mqtt_codec::ReasonCode;
-use mqtt_session::Event;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -235,8 +232,7 @@ impl Shard {
             for conn in self.connections() {
                 let has_missed = conn.borrow_mut().rare.as_mut().is_some_and(|it| std::mem::take(&mut it.has_missed));
                 if has_missed && conn.borrow().subscribes_live() {
-                    let (reason, will) = (ReasonCode::ServerBusy, WillFate::Publish);
-                    self.dispatch_to(&conn, Event::Disconnect { reason, will });
+                    self.end_after_missed(&conn);
                 }
             }
         }
