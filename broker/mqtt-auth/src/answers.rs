@@ -14,7 +14,7 @@ use tokio::sync::{OnceCell, Semaphore};
 use tokio::time::{Instant, timeout_at};
 
 /// Time limit for an answer of the service, from the arrival of the question.
-const DEADLINE: Duration = Duration::from_secs(5);
+pub(crate) const DEADLINE: Duration = Duration::from_secs(5);
 /// Longest wait for the open request about an equal question, if its answer may be uncacheable.
 const PATIENCE: Duration = Duration::from_secs(1);
 /// Time for which an answer is used if the service does not give another one.
@@ -80,6 +80,18 @@ pub trait Ask: Send + Sync + 'static {
     /// # Errors
     /// Fails if the service gives no valid answer. After 5 s, the caller stops waiting, which counts as a failure too.
     async fn ask(&self, tenant: &TenantId, user: Option<&UserName>, action: &Action) -> Result<Verdict, ProviderError>;
+
+    /// Like [`Self::ask`], but fails at the deadline. A service that counts its timeouts enforces the deadline itself.
+    #[doc(hidden)]
+    async fn ask_until(
+        &self,
+        tenant: &TenantId,
+        user: Option<&UserName>,
+        action: &Action,
+        deadline: Instant,
+    ) -> Result<Verdict, ProviderError> {
+        timeout_at(deadline, self.ask(tenant, user, action)).await.unwrap_or_else(|_| Err("no answer in time".into()))
+    }
 }
 
 /// Asks a service about each action of its clients, and keeps the answers.
@@ -264,10 +276,10 @@ impl Answers {
 
     async fn ask_service(&self, question: Question, client: &Principal, action: &Action, deadline: Instant) -> Ruling {
         let begun = Instant::now();
-        let answer = timeout_at(deadline, self.service.ask(&client.tenant, client.user.as_ref(), action)).await;
+        let answer = self.service.ask_until(&client.tenant, client.user.as_ref(), action, deadline).await;
         let now = Instant::now();
         let mut all = self.known.lock();
-        let known = if let Ok(Ok(Verdict { allow, valid_for })) = answer {
+        let known = if let Ok(Verdict { allow, valid_for }) = answer {
             let valid_for = valid_for.unwrap_or(KEEP).min(KEEP_MAX);
             let ruling = if allow { Ruling::Allowed } else { Ruling::Denied };
             let is_cacheable = !valid_for.is_zero();

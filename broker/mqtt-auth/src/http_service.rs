@@ -77,7 +77,8 @@ impl HttpService {
 
     /// Asks the service about a client. Also returns the time for which the answer is valid.
     async fn ask(&self, user: &str, json: String) -> (Answer, Option<Duration>) {
-        let question = Question { path: "auth", user, headers: Vec::new(), json };
+        let question =
+            Question { path: "auth", user, headers: Vec::new(), json, deadline: Instant::now() + line::DEADLINE };
         let refusal = match self.line.ask(question, |reply| Ok((login::decision(reply)?, reply.max_age))).await {
             Ok((decision, valid_for)) => match decision.and_then(|accepted| self.grant(accepted)) {
                 Ok(grant) => return (Answer::Accept(grant), valid_for),
@@ -131,6 +132,16 @@ fn question(action: &Action) -> Value {
 #[async_trait]
 impl Ask for Check {
     async fn ask(&self, tenant: &TenantId, user: Option<&UserName>, action: &Action) -> Result<Verdict, ProviderError> {
+        self.ask_until(tenant, user, action, Instant::now() + line::DEADLINE).await
+    }
+
+    async fn ask_until(
+        &self,
+        tenant: &TenantId,
+        user: Option<&UserName>,
+        action: &Action,
+        deadline: Instant,
+    ) -> Result<Verdict, ProviderError> {
         let tenant = if *tenant == TenantId::default() { ONLY_TENANT } else { tenant.as_str() };
         let user = user.map_or("", |user| user);
         // A header loses the spaces around its value, so the service would decide about another user.
@@ -148,7 +159,7 @@ impl Ask for Check {
                 };
             Ok(Verdict { allow, valid_for: reply.max_age })
         };
-        let question = Question { path: "check", user, headers, json: question(action).to_string() };
+        let question = Question { path: "check", user, headers, json: question(action).to_string(), deadline };
         let answer = self.0.ask(question, parse).await;
         answer.map_err(|_| "the HTTP service gives no answer".into())
     }
@@ -280,6 +291,35 @@ mod tests {
         let (first, second) = tokio::join!(logins(), logins());
         assert!([first, second].iter().all(|answer| matches!(answer, Answer::Refuse(Refusal::Unavailable))));
         assert_eq!((start.elapsed().as_secs(), ASKED.load(Ordering::Relaxed)), (DEADLINE.as_secs(), 7));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn checks_that_time_out_suspend_the_service_even_if_their_requests_began_late() {
+        static ASKED: AtomicUsize = AtomicUsize::new(0);
+        let fetch: Fetch = |_| {
+            ASKED.fetch_add(1, Ordering::Relaxed);
+            Box::pin(std::future::pending())
+        };
+        let answers = Answers::new(Check(Arc::new(Line::new("http://auth.example".parse().unwrap(), fetch))));
+        let action = Action::Subscribe { filter: "a".into(), qos: QoS::AtMostOnce };
+        let ask = async |user: usize| {
+            let (user, client) = (UserName::new(&user.to_string()), ClientId::new("c").unwrap());
+            let client = crate::Principal { tenant: TenantId::default(), user, client, accepted: None };
+            answers.ask(&client, &action).await
+        };
+        for user in 0..SILENT_MAX {
+            // The second request begins when the first one is dropped.
+            let dropped = tokio::time::timeout(Duration::from_millis(500), ask(user));
+            let second = async {
+                tokio::time::sleep(Duration::from_millis(100)).await;
+                ask(user).await
+            };
+            let (dropped, is_allowed) = tokio::join!(dropped, second);
+            assert!(dropped.is_err() && !is_allowed);
+        }
+        assert_eq!(ASKED.swap(0, Ordering::Relaxed), 2 * SILENT_MAX);
+        assert_eq!(tokio::join!(ask(SILENT_MAX), ask(SILENT_MAX + 1)), (false, false));
+        assert_eq!(ASKED.load(Ordering::Relaxed), 1);
     }
 
     #[tokio::test(start_paused = true)]

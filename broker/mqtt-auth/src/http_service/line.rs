@@ -1,5 +1,6 @@
 //! Asks an HTTP service: limits how many questions are open, and spares a service that hangs.
 
+pub(super) use crate::answers::DEADLINE;
 use crate::registry::{Fetch, Reply, Request};
 use base_http::{Url, authority};
 use parking_lot::Mutex;
@@ -9,8 +10,6 @@ use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};
 use tracing::{info, warn};
 
-/// Time limit for an answer of the service, including the wait for a place.
-pub(super) const DEADLINE: Duration = Duration::from_secs(5);
 /// Part of the time limit that is left for the service. A login that has waited longer for a place is refused.
 const FOR_SERVICE: Duration = Duration::from_secs(1);
 /// Number of questions that are open at the same time. Further ones wait for their turn.
@@ -39,6 +38,8 @@ pub(super) struct Question<'a> {
     pub(super) user: &'a str,
     pub(super) headers: Vec<(&'static str, String)>,
     pub(super) json: String,
+    /// Time at which the question fails, even if it has waited for a place.
+    pub(super) deadline: Instant,
 }
 
 /// Line of questions to one service.
@@ -66,14 +67,14 @@ impl Line {
         Self { url, fetch, open, waiting, health: Mutex::default() }
     }
 
-    /// Posts JSON to a path of the service, and returns the answer that `parse` reads.
+    /// Posts JSON to a path of the service, and returns the answer that `parse` reads. The caller must not add a
+    /// timeout, which would cancel the request before it is recorded.
     pub(super) async fn ask<T>(
         &self,
-        Question { path, user, headers, json }: Question<'_>,
+        Question { path, user, headers, json, deadline }: Question<'_>,
         parse: impl FnOnce(&Reply) -> Result<T, String>,
     ) -> Result<T, NoAnswer> {
         let Ok(_place) = self.waiting.try_acquire() else { return Err(NoAnswer::Busy) };
-        let deadline = Instant::now() + DEADLINE;
         let Ok(Ok(_turn)) = timeout_at(deadline - FOR_SERVICE, self.open.acquire()).await else {
             return Err(NoAnswer::Busy);
         };
