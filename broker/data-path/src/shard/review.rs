@@ -17,6 +17,7 @@ use mqtt_codec::ReasonCode;
 use mqtt_session::{Event, SubscribeEntry};
 use std::collections::{HashMap, HashSet};
 use std::future::ready;
+use std::hash::Hash;
 use std::rc::Rc;
 use std::time::Duration;
 use tokio::sync::oneshot;
@@ -181,9 +182,7 @@ impl Shard {
             |conn: &Conn| conn.has_service() && conn.rare.as_ref().is_some_and(|rare| !rare.remembered.0.is_empty());
         let list = || {
             let conns = self.connections().into_iter().filter(|conn| has_any(&conn.borrow()));
-            // A set has a new order in each round. Requests that time out suspend the service, and in a fixed order
-            // that would always fail the same clients.
-            conns.map(|conn| conn.borrow().me).collect::<HashSet<_>>().into_iter().collect::<Vec<_>>()
+            conns.map(|conn| conn.borrow().me).collect::<Vec<_>>()
         };
         review_regularly(list, |me| self.review(me)).await;
     }
@@ -313,12 +312,15 @@ impl Shard {
 
 /// Reviews all items of a list at a fixed interval, enough of them at once to use all requests that reviews may have.
 /// A round that takes longer than the interval delays the next one.
-async fn review_regularly<T, F: Future<Output = ()>>(list: impl Fn() -> Vec<T>, review: impl Fn(T) -> F) {
+async fn review_regularly<T: Eq + Hash, F: Future<Output = ()>>(list: impl Fn() -> Vec<T>, review: impl Fn(T) -> F) {
     let mut rounds = interval_at(Instant::now() + REVIEW_EVERY, REVIEW_EVERY);
     rounds.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         rounds.tick().await;
-        stream::iter(list()).for_each_concurrent(Answers::REVIEWS_MAX, &review).await;
+        // A set has a new order in each round. Requests that time out suspend the service, and in a fixed order that
+        // would always fail the same clients.
+        let shuffled: HashSet<T> = list().into_iter().collect();
+        stream::iter(shuffled).for_each_concurrent(Answers::REVIEWS_MAX, &review).await;
     }
 }
 
@@ -810,10 +812,11 @@ mod tests {
         // The interval is 100 ms, and each 16 connections take 20 ms.
         for (connections, expected) in [(48_usize, vec![160, 260, 360]), (96, vec![220, 340])] {
             let (begun, ends) = (Instant::now(), RefCell::new(Vec::<u128>::new()));
-            let ends = &ends;
-            let review = |number: usize| async move {
+            let (ends, done) = (&ends, &AtomicUsize::new(0));
+            let review = |_: usize| async move {
                 tokio::time::sleep(Duration::from_millis(20)).await;
-                if number == connections {
+                if done.fetch_add(1, Ordering::Relaxed) + 1 == connections {
+                    done.store(0, Ordering::Relaxed);
                     ends.borrow_mut().push(begun.elapsed().as_millis() / 10 * 10);
                 }
             };
@@ -821,5 +824,21 @@ mod tests {
             assert!(timeout(Duration::from_millis(390), rounds).await.is_err());
             assert_eq!(ends.take(), expected);
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn each_round_reviews_all_connections_in_a_new_order() {
+        let (all, reviewed): (Vec<usize>, _) = ((0..100).collect(), RefCell::new(Vec::new()));
+        let review = |number: usize| {
+            reviewed.borrow_mut().push(number);
+            std::future::ready(())
+        };
+        assert!(timeout(Duration::from_millis(250), review_regularly(|| all.clone(), review)).await.is_err());
+        let mut first = reviewed.take();
+        let mut second = first.split_off(all.len());
+        assert_ne!(first[..Answers::REVIEWS_MAX], second[..Answers::REVIEWS_MAX]);
+        first.sort_unstable();
+        second.sort_unstable();
+        assert_eq!([&first, &second], [&all; 2]);
     }
 }
