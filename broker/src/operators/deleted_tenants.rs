@@ -6,7 +6,6 @@
 
 use super::Nodes;
 use crate::metadata::STORE;
-use crate::services::deleted_data::is_record;
 use crate::services::editor::{DELETED, deletion_of};
 use base_kv_api::recovery::Archive;
 use base_types::TenantId;
@@ -101,7 +100,8 @@ impl Nodes {
     async fn archived_deletions(&self, archive: &Archive) -> Result<BTreeMap<TenantId, History>, AskError> {
         let read = |tables: Tables<'_>| tables.page(&Scope::Table(Table::Deletions), None, usize::MAX);
         if archive.store == STORE {
-            let rows = self.read_tables(archive, read).await?.into_iter().filter(|(key, _)| !is_record(key));
+            let rows =
+                self.read_tables(archive, read).await?.into_iter().filter(|(key, _)| *key == deletion_of(&key.tenant));
             return Ok(rows.map(|(key, row)| (key.tenant, History::of(&row))).collect());
         }
         // Stores are archived separately, so any archive of the route store can be older or newer than this one.

@@ -11,6 +11,9 @@ use metadata_store::{Key, Row, Scope, Store, Table, Version, View};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
+/// Name of the row of [`time_key`]. Its value is in milliseconds since 1970.
+const TIME: &str = "time";
+
 /// Names of deleted tenants, with the transactions that have last begun or finished their deletion.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Deletions(BTreeSet<(String, Version)>);
@@ -46,13 +49,30 @@ impl Deletions {
     }
 }
 
+/// Returns the key of the row in which a backup, and a cluster that is restored from it, keep the time of a deletion.
+pub(crate) fn time_key(tenant: &TenantId) -> Key {
+    Key::new(Table::Deletions, tenant, TIME)
+}
+
+/// Returns the time at which a deletion was finished, if this row of [`Table::Deletions`] has it.
+pub(crate) fn time_in(key: &Key, row: &Row) -> Option<WallMs> {
+    if is_record(key) {
+        // Only a deletion writes the record.
+        return Some(row.changed);
+    }
+    row.value.parse().ok().filter(|_| key.name == TIME).map(WallMs)
+}
+
+/// Returns the time at which the latest deletion of a tenant was finished.
+pub(crate) fn deleted_at(view: &View, tenant: &TenantId) -> Option<WallMs> {
+    let rows = view.cached(&Scope::Tenant(Table::Deletions, tenant.clone()));
+    rows.iter().filter_map(|(key, row)| time_in(key, row)).max()
+}
+
 /// Returns whether a tenant was deleted after `moment`, and its name was enabled again.
 pub(crate) fn is_reused_since(view: &View, tenant: &str, moment: WallMs) -> bool {
-    // The record has the time of the deletion, because nothing else writes it.
-    view.cached(&Scope::Table(Table::Deletions)).iter().any(|(key, record)| {
-        is_record(key)
-            && key.tenant.as_str() == tenant
-            && record.changed > moment
-            && view.cached_row(&deletion_of(&key.tenant)).is_some_and(|row| row.value == REUSED)
+    TenantId::new(tenant.to_owned()).is_ok_and(|tenant| {
+        deleted_at(view, &tenant).is_some_and(|at| at > moment)
+            && view.cached_row(&deletion_of(&tenant)).is_some_and(|row| row.value == REUSED)
     })
 }

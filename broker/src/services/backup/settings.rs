@@ -4,10 +4,11 @@ use super::{Backups, balancers, failed};
 use crate::cluster::Membership;
 use crate::metadata::released::{expiry_of, key_of, text_of};
 use crate::services::deleted_data;
+use crate::services::deletions::{time_in, time_key};
 use crate::services::editor::{Editor, check_login};
 use backup_file::{Head, Record, SettingKind};
 use base_kv_api::KvError;
-use base_types::TenantId;
+use base_types::{TenantId, WallMs};
 use management::AskError;
 use management::model::Restored;
 use management::words::list;
@@ -122,17 +123,27 @@ pub(super) struct Settings<'a> {
 impl<'a> Settings<'a> {
     fn read(rows: Rows<'a>, membership: Option<&Membership>) -> io::Result<Self> {
         let (mut extended, mut bridges) = (membership.map(balancers::records).unwrap_or_default(), Vec::new());
+        let mut deleted = BTreeMap::<TenantId, WallMs>::new();
         for (kind, table) in EXTENDED {
             rows.each(table, &mut |key, row| {
                 if kind == SettingKind::Bridge {
                     let tenant = bridge(&key, &row.value).map(|it| it.session.tenant).unwrap_or_default();
                     bridges.push(record(kind, &Key { tenant, ..key }, row));
-                } else if !deleted_data::is_record(&key) {
+                } else if let Some(at) = time_in(&key, &row) {
+                    // The numbers in the record of a deletion mean nothing to another cluster, but its time does.
+                    let latest = deleted.entry(key.tenant).or_default();
+                    *latest = at.max(*latest);
+                } else {
                     extended.push(record(kind, &key, row));
                 }
                 Ok(())
             })?;
         }
+        extended.extend(deleted.iter().map(|(tenant, at)| Record::Setting {
+            kind: SettingKind::Deletion,
+            key: text_of(&time_key(tenant)),
+            value: at.0.to_string(),
+        }));
         Ok(Self { rows, extended, bridges })
     }
 
@@ -308,6 +319,8 @@ impl Backups {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::services::deletions::is_reused_since;
+    use crate::services::editor::{REUSED, deletion_of};
     use crate::services::tenants::begin_deletion;
     use base_kv_api::testing::MemRange;
     use base_types::{ManualClock, NodeId, WallMs};
@@ -338,6 +351,45 @@ mod tests {
             };
             editor.edit("test", change).await.unwrap();
             assert_eq!(starts.map(|start| start.with_settings(None, |_| Ok(())).is_err()), [deletes; 2]);
+        }
+    }
+
+    #[tokio::test]
+    async fn the_time_of_a_deletion_survives_each_backup_and_restore() {
+        let (cluster, acme) = (Cluster::start(1).await, TenantId::new("acme").unwrap());
+        let mut saved = Vec::<(Key, String)>::new();
+        // The first store deletes the tenant, and each later one is restored from the one before.
+        for now in [1000, 5000, 9000] {
+            let (clock, directory) = (Arc::new(ManualClock::new(WallMs(now))), tempfile::tempdir().unwrap());
+            let (coproc, feed) = MetadataCoproc::new(DistCoproc::new(cluster.members[0].node.run).0);
+            let range = Arc::new(MemRange::new(coproc, clock.clone()).unwrap());
+            let store = Store::open(range, feed, NodeId(1), clock, directory.path());
+            store.import().await.unwrap();
+            let change = |draft: &mut Draft<'_>| {
+                if now == 1000 {
+                    deleted_data::record(draft, &acme, (&[], &Default::default()), 1);
+                    draft.put(deletion_of(&acme), REUSED.to_owned(), None);
+                }
+                for (key, value) in &saved {
+                    draft.put(key.clone(), value.clone(), None);
+                }
+                Ok(())
+            };
+            Editor::committing(&store, None).edit("test", change).await.unwrap();
+            assert!(store.catch_up().await);
+            let warns = [500, 2000].map(|backup| is_reused_since(store.view(), "acme", WallMs(backup)));
+            assert_eq!(warns, [true, false], "{now}");
+
+            saved.clear();
+            let save = |settings: Settings<'_>| {
+                for record in settings.extended {
+                    let Record::Setting { kind, key, value } = record else { panic!("not a setting") };
+                    saved.push((read(kind, &key, &serde_json::from_str(&value).unwrap()).unwrap(), value));
+                }
+                Ok(())
+            };
+            Start::now(store.view(), false).with_settings(None, save).unwrap();
+            assert!(!saved.iter().any(|(key, _)| deleted_data::is_record(key)));
         }
     }
 
