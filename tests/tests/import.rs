@@ -90,9 +90,12 @@ fn the_data_goes_to_the_wanted_tenant() -> io::Result<()> {
 
     // A trial import must not make later ones skip the sessions.
     assert!(node.run(&["tenant", "delete", "acme", "--yes"])?.0);
-    let (is_imported, why) = node.run(&["import", &file.display().to_string(), "--tenant", "acme"])?;
-    assert!(!is_imported && why.contains("was deleted"), "{why}");
+    let (is_imported, shown) = node.run(&["import", &file.display().to_string(), "--tenant", "acme"])?;
+    assert!(is_imported, "{shown}");
     assert!(node.run(&["tenant", "unset", "acme", "Enabled"])?.0);
+    for (command, wanted) in [("retained", "site/kept"), ("sessions", "old")] {
+        assert!(node.run(&[command, "--tenant", "acme"])?.1.contains(wanted), "{command}");
+    }
     for tenant in ["default", "acme"] {
         assert!(node.run(&["import", &file.display().to_string(), "--tenant", tenant])?.0);
         assert!(node.run(&["sessions", "--tenant", tenant])?.1.contains("old"), "{tenant}");

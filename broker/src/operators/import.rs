@@ -2,8 +2,7 @@
 
 use super::Nodes;
 use super::messages::{check_conditions, publish_message};
-use crate::services::deletions::Deletions;
-use crate::services::editor::{DELETED, check_deletion, deletion_of};
+use crate::services::deletions::{Deletions, deleted_at};
 use crate::services::errors::not_retained;
 use base_types::{ClientId, ClientKey, Message, SubscriptionFilter, SubscriptionOptions, TenantId, WallMs};
 use base64ct::{Base64, Encoding};
@@ -52,15 +51,13 @@ fn stable_hash(text: &str) -> u64 {
 }
 
 impl Nodes {
-    /// Adds a part of the data of another broker to a tenant, unless that is deleted.
+    /// Adds a part of the data of another broker to a tenant. Fails if the tenant is deleted meanwhile.
     pub(super) async fn import(&self, tenant: &TenantId, data: ForeignData) -> Result<ImportResult, AskError> {
         let earlier = Deletions::learn(&self.metadata.store, Some(tenant.as_str())).await?;
-        let is_deleted = self.metadata.view().cached_row(&deletion_of(tenant)).is_some_and(|row| row.value == DELETED);
-        check_deletion(is_deleted, tenant)?;
         let imported = Box::pin(self.add_foreign(tenant, data)).await;
         // A request that has failed may have added data too.
         Deletions::learn(&self.metadata.store, Some(tenant.as_str())).await?.refuse_new(&earlier, "import")?;
-        imported
+        Ok(ImportResult { deletions: Some(earlier.ids()), ..imported? })
     }
 
     async fn add_foreign(&self, tenant: &TenantId, data: ForeignData) -> Result<ImportResult, AskError> {
@@ -95,7 +92,7 @@ impl Nodes {
         }
         if data.is_last || !published.is_empty() {
             let Some(added) = self.route_search.go_on(&self.node, &data.source, ROUTES_WITHIN).await else {
-                return Ok(ImportResult { left_out, is_unfinished: true });
+                return Ok(ImportResult { left_out, is_unfinished: true, deletions: None });
             };
             added.map_err(|error| {
                 AskError::Failed(format!("the imported sessions get no new messages yet: {error}; import them again"))
@@ -104,16 +101,18 @@ impl Nodes {
         for message in published {
             publish_message(&self.node, Entrance::Import, tenant, message, || Ok(())).await?;
         }
-        Ok(ImportResult { left_out, is_unfinished: false })
+        Ok(ImportResult { left_out, is_unfinished: false, deletions: None })
     }
 
     /// Returns the number under which the session store remembers an import. The store skips what it remembers, so the
     /// number differs for each tenant, and after a tenant was deleted.
     fn source_in(&self, tenant: &TenantId, source: u64) -> u64 {
-        match self.services.tenants.reused_at(tenant).map_or(0, |at| at.0) {
+        // Enabling a deleted tenant must not change the number. Only an unfinished deletion has no time of its own.
+        let since = deleted_at(self.metadata.view(), tenant).or_else(|| self.services.tenants.reused_at(tenant));
+        match since.map_or(0, |at| at.0) {
             // Earlier releases have recorded their imports under this number.
             0 if *tenant == TenantId::default() => source,
-            reused_at => stable_hash(&format!("{source} {reused_at} {}", tenant.as_str())),
+            since => stable_hash(&format!("{source} {since} {}", tenant.as_str())),
         }
     }
 

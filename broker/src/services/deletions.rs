@@ -37,6 +37,11 @@ impl Deletions {
         Ok(Self(rows.map(|(key, row)| (key.tenant.as_str().to_owned(), row.version)).collect()))
     }
 
+    /// Returns a text that identifies each deletion.
+    pub(crate) fn ids(&self) -> Vec<String> {
+        self.0.iter().map(|(_, version)| format!("{}-{}", version.node.0, version.number)).collect()
+    }
+
     /// Fails if a deletion is not among the `earlier` ones. `what` names the writer, such as "restore".
     pub(crate) fn refuse_new(&self, earlier: &Self, what: &str) -> Result<(), AskError> {
         match self.0.difference(&earlier.0).next() {

@@ -96,6 +96,8 @@ struct Sender<'a> {
     node: &'a Node,
     source: String,
     part: ForeignData,
+    /// Deletions of the tenant, as of the previous part.
+    deletions: Option<Vec<String>>,
     items: usize,
     bytes: usize,
     /// Current time in seconds since 1970.
@@ -110,7 +112,18 @@ impl<'a> Sender<'a> {
         let source = format!("{fingerprint:016x}");
         let part = ForeignData { source: source.clone(), ..ForeignData::default() };
         let now = i64::try_from(now_millis() / 1000).unwrap_or(i64::MAX);
-        Self { node, source, part, items: 0, bytes: 0, now, retained: 0, sessions: 0, reported: Instant::now() }
+        Self {
+            node,
+            source,
+            part,
+            deletions: None,
+            items: 0,
+            bytes: 0,
+            now,
+            retained: 0,
+            sessions: 0,
+            reported: Instant::now(),
+        }
     }
 
     /// Returns a PUBLISH packet in base64. Returns `None` for a message that has expired, and reports one that Hermod
@@ -195,6 +208,7 @@ impl<'a> Sender<'a> {
         let part = json!(part);
         loop {
             let result: ImportResult = read(self.node.post("/api/v1/import", &part)?)?;
+            check_deletions(&mut self.deletions, result.deletions)?;
             if result.is_unfinished {
                 output::note("the node is still connecting the sessions with their topics");
                 continue;
@@ -221,6 +235,18 @@ impl<'a> Sender<'a> {
             output::note(format_args!("sent {done} of {all} retained messages and sessions"));
         }
     }
+}
+
+/// Fails if the result of a part names a deletion of the tenant that is not `known` from the previous part.
+fn check_deletions(known: &mut Option<Vec<String>>, latest: Option<Vec<String>>) -> Result<(), CliError> {
+    let Some(latest) = latest else { return Ok(()) };
+    if known.as_ref().is_some_and(|known| latest.iter().any(|id| !known.contains(id))) {
+        let why = "the tenant was deleted during the import; delete it again to remove any data that the deletion has \
+                   missed, and repeat the import if you still need it";
+        return Err(CliError::Import(why.to_owned()));
+    }
+    *known = Some(latest);
+    Ok(())
 }
 
 /// Returns the session at the end of a part, to which more is added. Adds it if the part has just begun.
@@ -335,6 +361,17 @@ fn check(packet: &[u8], role: Role) -> Option<()> {
 mod tests {
     use super::super::database::Queued;
     use super::*;
+
+    #[test]
+    fn only_a_deletion_after_the_first_part_stops_an_import() {
+        let goes_on = |results: &[Option<&[&str]>]| {
+            let (mut known, owned) = (None, |ids: &[&str]| ids.iter().map(|id| (*id).to_owned()).collect::<Vec<_>>());
+            results.iter().all(|ids| check_deletions(&mut known, ids.map(owned)).is_ok())
+        };
+        assert!(goes_on(&[None, Some(&["a", "b"]), Some(&["a", "b"]), Some(&["a"])]));
+        assert!(!goes_on(&[Some(&[]), None, Some(&["a"])]));
+        assert!(!goes_on(&[Some(&["a"]), Some(&["b"])]));
+    }
 
     #[test]
     fn messages_that_were_sent_keep_their_packet_ids() {

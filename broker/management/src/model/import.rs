@@ -32,6 +32,10 @@ pub struct ImportResult {
     pub left_out: Vec<String>,
     /// Whether the node needs more time to connect the sessions with their topics. Send the same part again then.
     pub is_unfinished: bool,
+    /// Identifiers of the tenant's latest deletions. If the previous part's result lacks one of them, the tenant was
+    /// deleted in between, so stop the import. Releases before 0.4.0 omit this field.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub deletions: Option<Vec<String>>,
 }
 
 /// Session of another broker, or a part of its subscriptions and messages.
