@@ -98,8 +98,8 @@ pub(crate) const HANDING_FORMAT: u32 = 3;
 pub(crate) const RESUMING_FORMAT: u32 = 4;
 /// First format version of the Raft log with [`ATTACH_STAMPED`].
 pub(crate) const STAMPED_FORMAT: u32 = 5;
-/// First format version of the Raft log with [`Commit::freeing`], [`NUMBER_RECOVERED`], [`LOSSLESS`], and the time of a
-/// recovery in [`INSERT`].
+/// First format version of the Raft log with [`Commit::freeing`], [`Commit::unfreed`], [`NUMBER_RECOVERED`],
+/// [`LOSSLESS`], and the time of a recovery in [`INSERT`].
 pub(crate) const FREEING_FORMAT: u32 = 5;
 /// First format version of the Raft log with [`extended`] commands and [`RETAINED_PAGE`].
 pub(crate) const EXTENDED_FORMAT: u32 = 5;
@@ -454,20 +454,26 @@ pub(crate) fn commit(version: SessionVersion, mark: u64, commit: &Commit) -> Byt
         Some(Freeing::Asked) => put_varint(&mut out, 0),
         Some(Freeing::Upto(upto)) => put_varint(&mut out, upto),
     }
+    if !commit.unfreed.is_empty() {
+        put_varint(&mut out, commit.unfreed.start);
+        put_varint(&mut out, commit.unfreed.end);
+    }
     out.into()
 }
 
 fn read_commit(r: &mut Reader) -> Result<Commit, WireError> {
-    Ok(Commit {
-        done: read_list(r, Reader::varint)?,
-        received: read_list(r, Reader::varint)?,
-        sent_upto: Some(r.varint()?).filter(|&upto| upto > 0),
-        released_inbound: read_list(r, read_packet_id)?,
-        freeing: (!r.is_empty()).then(|| r.varint()).transpose()?.map(|upto| match upto {
-            0 => Freeing::Asked,
-            upto => Freeing::Upto(upto),
-        }),
-    })
+    let (done, received) = (read_list(r, Reader::varint)?, read_list(r, Reader::varint)?);
+    let sent_upto = Some(r.varint()?).filter(|&upto| upto > 0);
+    let released_inbound = read_list(r, read_packet_id)?;
+    // The step of freeing has one number, and the range has two. Both are optional.
+    let mut next = || (!r.is_empty()).then(|| r.varint()).transpose();
+    let (step, unfreed) = match (next()?, next()?, next()?) {
+        (step, Some(start), Some(end)) => (step, start..end),
+        (Some(start), Some(end), None) => (None, start..end),
+        (step, ..) => (step, 0..0),
+    };
+    let freeing = step.map(|upto| if upto == 0 { Freeing::Asked } else { Freeing::Upto(upto) });
+    Ok(Commit { done, received, sent_upto, released_inbound, freeing, unfreed })
 }
 
 pub(crate) fn detach_runs(current: NodeRun, from: u64, max: u64, defer_secs: Option<u32>) -> Bytes {
@@ -692,10 +698,12 @@ mod tests {
             sent_upto in prop::option::of(1u64..),
             released in prop::collection::vec(1u16.., 0..5),
             freeing in prop::option::of(prop_oneof![Just(Freeing::Asked), (1u64..).prop_map(Freeing::Upto)]),
+            unfreed in prop::option::of(0u64..1 << 60),
         ) {
             let version = SessionVersion { incarnation: version.0, attach: version.1 };
             let released_inbound = released.into_iter().filter_map(PacketId::new).collect();
-            let sent = Commit { done, received, sent_upto, released_inbound, freeing };
+            let unfreed = unfreed.map_or(0..0, |start| start..start + 3);
+            let sent = Commit { done, received, sent_upto, released_inbound, freeing, unfreed };
             let Ok(Command::Commit { version: v, mark: 7, commit: read }) = Command::decode(commit(version, 7, &sent)) else {
                 panic!("expected a commit")
             };

@@ -325,8 +325,8 @@ impl SessionRange {
 
     /// Stores the progress of a connection with the number `mark`, see [`Self::next_call`].
     pub(crate) fn commit_marked(&self, version: SessionVersion, mark: u64, commit: &Commit) -> InboxFuture<()> {
-        if commit.freeing.is_some() && !self.range.may_write(command::FREEING_FORMAT) {
-            return self.commit_marked(version, mark, &Commit { freeing: None, ..commit.clone() });
+        if (commit.freeing.is_some() || !commit.unfreed.is_empty()) && !self.range.may_write(command::FREEING_FORMAT) {
+            return self.commit_marked(version, mark, &Commit { freeing: None, unfreed: 0..0, ..commit.clone() });
         }
         if commit.is_empty() {
             return Box::pin(std::future::ready(Ok(())));

@@ -113,7 +113,7 @@ pub(crate) struct InboxLink {
     pub(crate) unanswered: IdSet,
     /// Messages from the client that wait until their packet identifiers are free.
     pub(crate) delayed: Delayed,
-    /// Packet identifiers that the client may still hold for messages that a restore or a recovery has lost.
+    /// Packet identifiers that the client may still hold for messages that were lost or dropped.
     pub(crate) unfreed: Option<Box<Unfreed>>,
 }
 

@@ -21,7 +21,7 @@ pub use listener::{AttachError, InboxError, InboxFuture, InboxListener, Subscrip
 pub use state::{
     Adopts, Attach, Attached, ChosenMembers, Commit, Detach, DropCause, Entry, Freeing, FullPolicy, Giver,
     InboxReceiver, InboxStats, InboxSummary, Insert, InsertOutcome, LeftBehind, Origin, Ownership, PACKET_IDS,
-    QueueFill, QueueLimits, SessionRules, SessionVersion, SubscriptionCount, packet_id_of,
+    QueueFill, QueueLimits, SessionRules, SessionVersion, SubscriptionCount, packet_id_of, spanning,
 };
 pub use view::InboxView;
 pub use will::{DEFERRED_SECS, PendingWill, WillFate};

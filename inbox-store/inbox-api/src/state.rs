@@ -177,7 +177,7 @@ pub struct Attached {
     /// Subscriptions whose retained messages are not all queued yet, because their connection ended too soon. Each has
     /// its index in `subscriptions`, and the last topic that is queued.
     pub retained_due: Vec<(usize, Option<TopicName>)>,
-    /// Message numbers whose packet ids the client may hold for QoS 2 messages that a restore or a recovery has lost.
+    /// Message numbers whose packet ids the client may hold for QoS 2 messages that were lost or dropped.
     /// Unless the range is empty, a QoS 2 message from its start on must wait for [`Commit::freeing`].
     pub unfreed: Range<u64>,
     /// Number of subscriptions of the client's previous session, if this connection has ended it. Always 0 while a node
@@ -415,6 +415,18 @@ pub struct Commit {
     pub released_inbound: Vec<PacketId>,
     /// Progress in freeing the packet ids in [`Attached::unfreed`].
     pub freeing: Option<Freeing>,
+    /// Message numbers to add to [`Attached::unfreed`], see [`Self::abandon`].
+    pub unfreed: Range<u64>,
+}
+
+/// Returns the smallest range that contains the numbers of both.
+#[must_use]
+pub fn spanning(a: &Range<u64>, b: &Range<u64>) -> Range<u64> {
+    match (a.is_empty(), b.is_empty()) {
+        (true, _) => b.clone(),
+        (false, true) => a.clone(),
+        (false, false) => a.start.min(b.start)..a.end.max(b.end),
+    }
 }
 
 /// Step in making a client free packet ids that it may hold for lost messages.
@@ -427,10 +439,17 @@ pub enum Freeing {
 }
 
 impl Commit {
+    /// Records that a QoS 2 message in `done` was dropped, although the client may hold its packet id. The client must
+    /// then free that id before another QoS 2 message gets it.
+    pub fn abandon(&mut self, seq: u64) {
+        let reuse = seq + PACKET_IDS;
+        self.unfreed = spanning(&self.unfreed, &(reuse..reuse + 1));
+    }
+
     /// Returns whether there is nothing to commit.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.done.is_empty() && !self.is_awaited()
+        self.done.is_empty() && self.unfreed.is_empty() && !self.is_awaited()
     }
 
     /// Returns whether the connection can send some packets only after this commit.

@@ -50,7 +50,8 @@ pub(crate) struct InboxRecord {
     pub(crate) rollback: Option<Box<Rollback>>,
 }
 
-/// Latest restore, import or recovery of a session. The client may know QoS 2 messages that the session has lost.
+/// Packet ids that a client may hold for QoS 2 messages that its session has dropped, or has lost in a restore, an
+/// import or a recovery.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Rollback {
     /// Time of the range's last recovery that this record takes into account; 0 if there was none.

@@ -132,7 +132,7 @@ impl State {
         }
         if is_stamped && inbox.begin_freeing(recovered_at) && self.ledger.leads {
             let client = &inbox.id.client;
-            tracing::warn!(%client, "client {client} does not answer the PUBRELs that free its packet ids after a restore or recovery, so it may discard new QoS 2 messages as duplicates; reconnect it with Clean Start");
+            tracing::warn!(%client, "client {client} does not answer the PUBRELs that free the packet ids of lost or dropped messages, so it may discard new QoS 2 messages as duplicates; reconnect it with Clean Start");
         }
         if is_stamped && is_recovered {
             inbox.forget_inbound_before(WallMs(recovered_at), space);

@@ -6,7 +6,7 @@ use crate::reply;
 use crate::schema::{inbound, released};
 use base_kv_api::{KvError, KvSpace};
 use bytes::Bytes;
-use inbox_api::{Commit, SessionVersion};
+use inbox_api::{Commit, SessionVersion, spanning};
 
 impl State {
     pub(super) fn commit(
@@ -52,6 +52,11 @@ impl State {
             }
         }
         if commit.freeing.is_some_and(|freeing| inbox.note_freeing(freeing)) {
+            inbox.save_record(space);
+        }
+        if !commit.unfreed.is_empty() {
+            let rollback = inbox.record.rollback.get_or_insert_default();
+            rollback.unfreed = spanning(&rollback.unfreed, &commit.unfreed);
             inbox.save_record(space);
         }
         if moved {

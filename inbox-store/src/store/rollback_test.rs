@@ -223,3 +223,19 @@ async fn while_older_releases_run_only_the_first_connection_frees_packet_ids() {
     free(&node, version, Freeing::Upto(20)).await;
     assert!(connect(&node, START.0).await.1.is_empty());
 }
+
+#[tokio::test]
+async fn later_connections_free_the_packet_ids_of_dropped_messages_before_their_next_use() {
+    let node = Node::new();
+    let (version, _) = connect(&node, START.0).await;
+    for seq in [3, 1] {
+        let mut removal = Commit { done: vec![seq], ..Commit::default() };
+        removal.abandon(seq);
+        node.commit("c", version, removal).await;
+    }
+    let node = node.restarted();
+    let (version, unfreed) = connect(&node, START.0).await;
+    assert_eq!(unfreed, 1 + PACKET_IDS..4 + PACKET_IDS);
+    free(&node, version, Freeing::Upto(unfreed.end)).await;
+    assert!(connect(&node, START.0).await.1.is_empty());
+}

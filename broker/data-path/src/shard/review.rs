@@ -384,9 +384,14 @@ impl Withdrawal<'_> {
             let (passings, lost): (Vec<_>, Vec<u64>) =
                 entries.iter().map(|entry| member.pass_on(node, entry, sent_upto(entry))).unzip();
             let settled = Passing::settle_all(node, passings).await;
-            node.inbox.commit(id, *version, Commit { done: settled.done, ..Commit::default() }).await?;
             // These messages go to no other member, so none of them has failed.
-            abandoned.extend(entries.iter().filter(|entry| may_be_held(entry)).map(|entry| entry.seq));
+            let held: Vec<u64> = entries.iter().filter(|entry| may_be_held(entry)).map(|entry| entry.seq).collect();
+            let mut removal = Commit { done: settled.done, ..Commit::default() };
+            for &seq in &held {
+                removal.abandon(seq);
+            }
+            node.inbox.commit(id, *version, removal).await?;
+            abandoned.extend(held);
             shard.count_dropped(counters::NOT_AUTHORIZED, settled.lost + lost.iter().sum::<u64>());
             settled.result?;
             tokio::task::coop::consume_budget().await;

@@ -1,7 +1,7 @@
 //! Sends messages to the client and handles its acknowledgements (5.0 §3.3 to §3.7, §4.3).
 
 use super::puller::EarlyAnswer;
-use super::{DeliveryState, first_flight};
+use super::{DeliveryState, Unfreed, first_flight};
 use crate::reason::Fault;
 use crate::session::{InboxLink, Phase, Session};
 use crate::{Action, Delivery, DropReason, OpId};
@@ -168,6 +168,8 @@ impl Session {
                         // This message can't be sent again, so a PUBREL frees its packet identifier.
                         self.window.sent(seq, DeliveryState::Releasing);
                         commits.abandoned.push(seq);
+                        commits.gathered.abandon(seq);
+                        Unfreed::add(unfreed, &commits.gathered.unfreed);
                     } else {
                         self.window.pass(seq + 1);
                     }

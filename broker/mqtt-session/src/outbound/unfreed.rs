@@ -1,10 +1,10 @@
-//! Makes a client free the packet identifiers of QoS 2 messages that a restore or a recovery has lost. The client would
-//! discard a new message with such an identifier as a duplicate (`docs/decisions/packet-ids.md`).
+//! Makes a client free the packet identifiers of QoS 2 messages that were dropped, or lost in a restore or a recovery.
+//! The client would discard a new message with such an identifier as a duplicate (`docs/decisions/packet-ids.md`).
 
 use super::window::{DeliveryState, Window};
 use crate::Action;
 use base_types::PacketId;
-use inbox_api::{Commit, Freeing, packet_id_of};
+use inbox_api::{Commit, Freeing, packet_id_of, spanning};
 use mqtt_codec::{Ack, Packet, ReasonCode};
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -41,6 +41,14 @@ struct Round {
 impl Unfreed {
     pub(crate) fn new(seqs: Range<u64>) -> Option<Box<Self>> {
         (!seqs.is_empty()).then(|| Box::new(Self { seqs, round: None }))
+    }
+
+    /// Adds sequence numbers, as the stored session does with [`Commit::unfreed`].
+    pub(crate) fn add(unfreed: &mut Option<Box<Self>>, seqs: &Range<u64>) {
+        match unfreed {
+            Some(known) => known.seqs = spanning(&known.seqs, seqs),
+            None => *unfreed = Self::new(seqs.clone()),
+        }
     }
 
     /// Returns the sequence number from which on QoS 2 messages must wait. No connection has sent any of them.

@@ -2,7 +2,7 @@
 
 use crate::rig::{Rig, ack, closed, delivered, entry, fresh_inbox, sent};
 use base_types::QoS;
-use inbox_api::{Attached, Freeing};
+use inbox_api::{Attached, Commit, Freeing};
 use mqtt_codec::{Packet, ReasonCode, Version};
 use mqtt_session::{Action, Event};
 use std::ops::Range;
@@ -92,4 +92,20 @@ fn a_client_that_ignores_the_pubrels_is_disconnected_but_a_slow_one_is_not() {
     };
     assert!(wait().is_empty());
     assert_eq!(closed(&wait()).0, Some(ReasonCode::ProtocolError));
+}
+
+#[test]
+fn the_packet_id_of_a_dropped_redelivery_is_freed_again_before_its_next_use() {
+    let (mut rig, denied) = (resumed(2, 0..0), entry(1, QoS::ExactlyOnce));
+    assert!(rig.session.withhold(&denied));
+    let out = settle(&mut rig, Event::Fetched(vec![denied]));
+    let is_marked = |commit: &Commit| commit.done == [1] && commit.unfreed == (65_536..65_537);
+    let is_removal = |it: &Action| matches!(it, Action::Commit { commit, .. } if is_marked(commit));
+    assert!(out.iter().any(is_removal), "{out:?}");
+    assert_eq!(released(&out), [1]);
+
+    // The next connection must not take the new message for one that was never sent, so this one waits too.
+    let out = settle(&mut rig, Event::Fetched(vec![entry(65_536, QoS::ExactlyOnce)]));
+    assert_eq!((released(&out), delivered(&out).len()), (vec![1], 0));
+    assert_eq!(delivered(&complete(&mut rig, &[1])).len(), 1);
 }
