@@ -212,3 +212,42 @@ async fn a_retained_message_that_waits_for_a_confirmation_does_not_replace_a_new
     other.subscribe("both", QoS::AtMostOnce).await;
     assert_eq!(other.payload().await, "new");
 }
+
+/// Connects a client to each shard of the second node. The shards get new clients in turn.
+pub(super) async fn bystanders(cluster: &Cluster, connect: impl Fn(&'static str) -> Connect) -> [Device; 2] {
+    [cluster.connect(1, connect("one")).await, cluster.connect(1, connect("two")).await]
+}
+
+/// Closes a connection after a long wait. A shard that has served a client has polled its other sockets too.
+pub(super) async fn give_up(cluster: &Cluster, device: Device, bystanders: &mut [Device]) {
+    cluster.skip(Duration::from_secs(2));
+    drop(device);
+    // The first packet may be read in a turn that began before the connection was closed.
+    for _ in 0..2 {
+        for bystander in &mut *bystanders {
+            bystander.send(Packet::PingReq).await;
+            assert_eq!(bystander.answer().await, Some(Packet::PingResp));
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_login_that_is_abandoned_while_its_node_catches_up_leaves_the_session_alone() {
+    let cluster = start(2).await;
+    let owner = || Connect { username: Some("ann".into()), ..persistent(Version::V5, "device") };
+    let id = ClientKey { tenant: TenantId::default(), client: ClientId::new("device").unwrap() };
+    let Member { node, at, to_inboxes, .. } = &cluster.members[1];
+    drop(cluster.connect(0, owner()).await);
+    until("the session is released", || node.inbox.is_persistent(&id) && node.inbox.holder(&id).is_none()).await;
+    let session = node.inbox.incarnation(&id);
+    let mut others = bystanders(&cluster, |name| of("ann", name)).await;
+
+    to_inboxes.is_electing.store(true, Ordering::Relaxed);
+    cluster.skip(Duration::from_secs(1));
+    let abandoned = Device::begin(*at, Connect { clean_start: true, ..owner() }).await;
+    until("the login has claimed its client id", || node.registry.find(&id).is_some()).await;
+    give_up(&cluster, abandoned, &mut others).await;
+    to_inboxes.is_electing.store(false, Ordering::Relaxed);
+    until("the login has ended", || node.registry.find(&id).is_none()).await;
+    assert_eq!(node.inbox.incarnation(&id), session);
+}
