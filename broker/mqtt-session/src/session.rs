@@ -332,6 +332,12 @@ impl Session {
         matches!(self.phase, Phase::Connected)
     }
 
+    /// Returns whether the client waits for [`Event::Attached`], and has not been refused meanwhile.
+    #[must_use]
+    pub fn is_attaching(&self) -> bool {
+        matches!(&self.phase, Phase::Connecting(connecting) if connecting.is_attaching())
+    }
+
     /// Returns the keep-alive of the connection in seconds; 0 means none.
     #[must_use]
     pub fn keep_alive(&self) -> u16 {

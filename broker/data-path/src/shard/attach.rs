@@ -359,10 +359,10 @@ impl Shard {
                 // `take_session` still borrows the connection if nothing has had to wait so far.
                 tokio::task::yield_now().await;
                 self.confirm_login(me, reviewed.as_ref(), deadline).await?;
-                // The store takes the request for a new one, although it may have outlasted a partition.
-                if self.find(me).is_some_and(|conn| conn.borrow().has_abandoned_login(self.node.clock.now())) {
-                    return Err(AttachError::Superseded);
-                }
+            }
+            // The store takes the request for a new one, although each of these waits may have outlasted a partition.
+            if self.is_login_over(me) {
+                return Err(AttachError::Superseded);
             }
         }
         if waits && self.node.registry.find(&id) != Some(me) {
@@ -411,6 +411,13 @@ impl Shard {
             None => Review::Passed,
         };
         Ok(Opened { attached, review })
+    }
+
+    /// Returns whether a client that waits for its session has given up, or has been refused meanwhile.
+    fn is_login_over(&self, me: SessionRef) -> bool {
+        let Some(conn) = self.find(me) else { return true };
+        // If nothing has had to wait so far, `take_session` still borrows the connection, and has just checked it.
+        conn.try_borrow().is_ok_and(|it| !it.session.is_attaching() || it.has_abandoned_login(self.node.clock.now()))
     }
 
     /// Returns whether a publisher's node applies the access rules of a session before it queues a message there.
@@ -577,6 +584,11 @@ impl Shard {
                 Err(ReasonCode::ServerUnavailable)
             }
         };
+        // The store knows nothing of a later connection whose session has ended. This will would follow its messages.
+        let has_will = event.is_ok() && conn.rare.as_ref().is_some_and(|rare| rare.will_target.is_some());
+        if has_will && self.node.other_nodes.is_in_cluster() && conn.has_abandoned_login(self.node.clock.now()) {
+            return vec![taken_over(), Event::Attached(event)];
+        }
         let mut events = vec![Event::Attached(event)];
         events.extend(end);
         events

@@ -1,5 +1,6 @@
 //! Tests that a client's DISCONNECT discards its will, whatever else ends the connection at that moment.
 
+use super::partition_test::{bystanders, give_up};
 use crate::delivery::live::SessionRef;
 use crate::delivery::mailbox::ShardCommand;
 use crate::delivery::node::Node;
@@ -180,5 +181,18 @@ async fn publishers_with_a_backlog_that_end_at_once_are_skimmed_in_turns() {
 
     node.shards[1 - busier].send_all(&mut commands[1 - busier]);
     until("all are counted", || node.metrics.node().dropped.get(counters::UNAVAILABLE) == PUBLISHERS * BACKLOG).await;
+    assert!(!gets_will(&cluster, &mut watcher).await);
+}
+
+#[tokio::test]
+async fn a_connect_that_is_committed_after_its_client_has_given_up_publishes_no_will() {
+    let cluster = Cluster::start(2).await;
+    let (mut watcher, member) = (watch(&cluster).await, &cluster.members[1]);
+    let mut others = bystanders(&cluster, |name| clean(Version::V5, name)).await;
+    member.to_inboxes.doom("meter", Fate::Late);
+    let abandoned = Device::begin(member.at, with_will(clean(Version::V5, "meter"))).await;
+    until("the client waits for its session", || member.to_inboxes.has_come()).await;
+    give_up(&cluster, abandoned, &mut others).await;
+    member.to_inboxes.release().await;
     assert!(!gets_will(&cluster, &mut watcher).await);
 }
