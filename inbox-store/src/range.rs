@@ -163,9 +163,12 @@ impl Drop for SessionRange {
 }
 
 impl SessionRange {
-    pub(crate) async fn attach(&self, mut attach: Attach) -> Result<Attached, AttachError> {
-        // Read before any wait, during which the client may give up and connect to another node.
-        let seen = self.ownership(&attach.inbox).map(|known| known.version);
+    /// Connects a client to its session. `seen` is the version that this node knew before any wait.
+    pub(crate) async fn attach(
+        &self,
+        mut attach: Attach,
+        seen: Option<SessionVersion>,
+    ) -> Result<Attached, AttachError> {
         let needs_none = attach.expiry_secs == 0 && attach.will.is_none() && attach.expected.is_none();
         if needs_none && self.seems_absent(&attach.inbox) {
             // The client may have connected to another node a moment ago.

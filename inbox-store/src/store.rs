@@ -211,7 +211,9 @@ impl InboxStore {
     /// the call fails with [`InboxError::Unavailable`] after a few seconds.
     pub async fn attach(&self, attach: Attach) -> Result<Attached, AttachError> {
         let inbox = attach.inbox.clone();
-        let attached = self.dispatch(attach, |attach| self.range_of(&inbox).attach(attach)).await?;
+        // Read before any wait or repetition, during which the client may give up and connect to another node.
+        let seen = self.ownership(&inbox).map(|known| known.version);
+        let attached = self.dispatch(attach, |attach| self.range_of(&inbox).attach(attach, seen)).await?;
         if let Some(spread) = self.spread_now() {
             spread.spreader.publishers.begin_anew(&inbox);
         }
