@@ -30,6 +30,7 @@ pub mod routes;
 pub(crate) mod routing;
 #[cfg(test)]
 mod spread_test;
+pub(crate) mod stalls;
 pub mod store_events;
 pub mod streams;
 mod sys;

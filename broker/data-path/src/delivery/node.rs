@@ -9,6 +9,7 @@ use crate::delivery::mailbox::{ShardCommand, ShardHandle};
 use crate::delivery::remote::OtherNodes;
 use crate::delivery::rights::{AccessRefresh, StoredRights};
 use crate::delivery::routes::RouteKeeper;
+use crate::delivery::stalls::Stalls;
 use crate::delivery::streams::KnownStreams;
 use crate::machine::disk::Disk;
 use crate::records::events::Events;
@@ -85,6 +86,7 @@ pub struct Node {
     /// Checks with the Raft leaders that this node knows all committed subscription routes, before it routes messages
     /// that must not be lost.
     pub(crate) confirmation: Arc<Confirmation>,
+    pub(crate) stalls: Stalls,
     pub(crate) unchecked: Unchecked,
     pub(crate) rights: StoredRights,
     pub(crate) access_refresh: AccessRefresh,
@@ -167,6 +169,7 @@ impl Node {
             client_connections: ClientConnections::new(mesh),
             confirmation,
             sys: parking_lot::RwLock::default(),
+            stalls: Stalls::default(),
             unchecked: Unchecked::default(),
             rights: StoredRights::default(),
             access_refresh: AccessRefresh::new(),

@@ -3,6 +3,7 @@
 use crate::delivery::node::Node;
 use crate::delivery::revived::run_revived;
 use crate::delivery::routes::{run_adopted, run_ended, run_own_routes};
+use crate::delivery::stalls::run_beats;
 use crate::delivery::store_events::EventQueues;
 use crate::delivery::wills::run_wills;
 use base_kv_api::RangeClient;
@@ -32,5 +33,6 @@ pub fn start(node: &Arc<Node>, queues: StoreQueues, stop: &CancellationToken) {
     service("revived sessions", stop, run_revived(own(), stopped()));
     service("lost routes", stop, run_own_routes(own(), routes_lost, stopped()));
     service("route confirmation", stop, Arc::clone(&node.confirmation).run(read_by_publish, own(), stopped()));
+    service("stall detection", stop, run_beats(own(), stopped()));
     service("connection announcements", stop, Arc::clone(&node.client_connections).run(own(), stopped()));
 }

@@ -44,7 +44,7 @@ pub(super) struct Identity {
     pub(super) principal: Option<Principal>,
     /// Time at which the login ends, and with it the connection, unless the client authenticates again before.
     pub(super) valid_until: Option<Instant>,
-    /// Time of the client's latest CONNECT or AUTH.
+    /// Earliest time at which the client's latest CONNECT or AUTH may have arrived.
     requested_at: Option<Instant>,
     /// Whether the client id is registered for this connection.
     pub(super) is_claimed: bool,
@@ -192,7 +192,7 @@ impl Shard {
     /// Authenticates a client after CONNECT or AUTH. Returns the outcome for the session if it is there at once, for
     /// example because the client needs no password. Otherwise passes it to the session later.
     pub(super) fn authenticate(self: &Rc<Self>, conn: &mut Conn, request: AuthRequest) -> Option<Event> {
-        conn.identity.requested_at = Some(self.node.clock.now());
+        conn.identity.requested_at = Some(self.node.stalls.earliest_arrival(self.node.clock.now()));
         if !matches!(request, AuthRequest::Connect(_)) || !self.node.conditions.blocks_briefly(Activity::Connect) {
             return self.log_in(conn, request);
         }
