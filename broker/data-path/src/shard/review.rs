@@ -373,7 +373,9 @@ impl Withdrawal<'_> {
             |entry: &Entry| if session.leaving.binary_search(&entry.seq).is_ok() { 0 } else { session.sent_upto };
         // From this number on, packet ids repeat those of earlier messages, which may stay in the queue.
         let repeats = session.first_seq + PACKET_IDS;
-        let may_be_held = |entry: &Entry| entry.qos == QoS::ExactlyOnce && entry.seq < sent_upto(entry).min(repeats);
+        // No connection has sent a QoS 2 message whose packet id is not freed yet.
+        let unsent = if session.unfreed.is_empty() { repeats } else { repeats.min(session.unfreed.start) };
+        let may_be_held = |entry: &Entry| entry.qos == QoS::ExactlyOnce && entry.seq < sent_upto(entry).min(unsent);
         let mut from = session.first_seq;
         loop {
             let mut entries = node.inbox.fetch(id, *version, from, PAGE, PAGE_BYTES).await?;
