@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use serde_json::{Value, json};
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use telemetry::{Caller, Gate, Holder, Role, Tokens};
 use tower::ServiceExt;
 
@@ -379,4 +379,56 @@ async fn a_token_changes_nothing_if_its_confirmation_shows_that_its_tenant_is_di
         let response = api.oneshot(request.body(Body::empty()).unwrap()).await.unwrap();
         assert_eq!(response.status(), StatusCode::FORBIDDEN, "{path}");
     }
+}
+
+/// Node on which each change stays pending. It counts the requests that would delete data.
+#[derive(Default)]
+struct CutOff {
+    deletions: AtomicUsize,
+}
+
+#[async_trait]
+impl Cluster for CutOff {
+    fn nodes(&self) -> Vec<NodeName> {
+        Echo.nodes()
+    }
+
+    async fn ask(&self, node: &NodeName, question: Question) -> Result<Value, AskError> {
+        match question {
+            Question::DisableTenant { .. } => Ok(Value::Null),
+            Question::Bridges | Question::RemoveBridge { .. } => Echo.ask(node, question).await,
+            _ => {
+                self.deletions.fetch_add(1, Ordering::Relaxed);
+                Err(AskError::Failed("there is no quorum".into()))
+            }
+        }
+    }
+
+    async fn change(&self, _: &Caller, question: Question) -> Result<Changed<Value>, AskError> {
+        let here = self.nodes().remove(0);
+        Ok(Changed::new(self.ask(&here, question).await?, Some("the change is not committed".into())))
+    }
+
+    async fn confirm_token(&self, _: &Caller) -> Result<(), AskError> {
+        Err(AskError::Failed("there is no quorum".into()))
+    }
+}
+
+/// Sends a DELETE request to [`CutOff`], which must not be asked to delete any data.
+async fn delete_while_cut_off(path: &str) -> (StatusCode, String) {
+    let (node, gate) = (Arc::new(CutOff::default()), Arc::new(Gate::default()));
+    gate.accept(Arc::new(Viewers));
+    let from = SocketAddr::from(([10, 0, 0, 9], 5000));
+    let request = Request::delete(path).header("authorization", "Bearer removed").extension(ConnectInfo(from));
+    let api = router(Arc::new(Management::new(Arc::<CutOff>::clone(&node), gate)));
+    let response = api.oneshot(request.body(Body::empty()).unwrap()).await.unwrap();
+    assert_eq!(node.deletions.load(Ordering::Relaxed), 0, "{path}");
+    let status = response.status();
+    (status, String::from_utf8(to_bytes(response.into_body(), 1 << 20).await.unwrap().to_vec()).unwrap())
+}
+
+#[tokio::test]
+async fn the_pending_deletion_of_a_tenant_deletes_no_data() {
+    let (status, text) = delete_while_cut_off("/api/v1/tenants/acme").await;
+    assert!(status == 503 && text.contains("no data was deleted"), "{status} {text}");
 }

@@ -74,6 +74,11 @@ async fn delete(
     OneTenant { name }: OneTenant,
 ) -> Result<Changed<DeletedTenant>, Problem> {
     let disabled = management.commit(&caller, ask::DisableTenant { name: name.clone() }).await?;
+    // A pending deletion may be discarded, and the next steps can't tell it from an earlier one.
+    if let Some(pending) = disabled.warning {
+        audit!(management.gate, &caller, {}, "began to delete the tenant {name:?}");
+        return Err(Problem::Unavailable(format!("no data was deleted, because {pending}")));
+    }
     // If a node does not answer, its sessions are left, and the next question finds that out.
     let ended = ask_all(&*management.cluster, &ask::EndSessionsOfTenant { name: name.clone() }).await;
     let sessions = ended.all.iter().map(|(_, sessions)| sessions).sum();
@@ -81,5 +86,5 @@ async fn delete(
     let deleted = DeletedTenant { sessions, ..answer };
     let part = if deleted.is_unfinished { "a part of " } else { "" };
     audit!(management.gate, &caller, { sessions, }, "deleted {part}the tenant {name:?}");
-    Ok(Changed::new(deleted, warning.or(disabled.warning)))
+    Ok(Changed::new(deleted, warning))
 }
