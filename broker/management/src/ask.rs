@@ -380,13 +380,13 @@ questions! {
         /// Name of the tenant.
         name: String,
     } -> ();
-    /// Ends sessions of a disabled tenant in the ranges that the node leads, for some seconds. The answer is their
+    /// Ends sessions of a deleted tenant in the ranges that the node leads, for some seconds. The answer is their
     /// number.
     EndSessionsOfTenant {
         /// Name of the tenant.
         name: String,
     } -> u64;
-    /// Deletes the other data of a disabled tenant, if it has no sessions any more.
+    /// Deletes the other data of a deleted tenant, if it has no sessions any more.
     DeleteTenant {
         /// Name of the tenant.
         name: String,

@@ -6,6 +6,7 @@ use super::Nodes;
 use crate::services::editor::{DELETED, check_deletion, deletion_of};
 use crate::services::errors::{not_changed, refused};
 use crate::services::streams::existing;
+use crate::services::tenants::confirm_deletion;
 use base_types::{TenantId, WallMs};
 use futures_util::future::join_all;
 use hermod_data_path::delivery::node::Node;
@@ -141,11 +142,13 @@ impl Nodes {
         self.services.streams.delete(&view.stream).await.map(|()| described)
     }
 
-    /// Deletes all streams of a tenant, and returns their number.
+    /// Deletes all streams of a deleted tenant, and returns their number.
     pub(super) async fn delete_streams(&self, tenant: &TenantId) -> Result<u64, AskError> {
         let mut deleted = 0;
         if self.node.inbox.streams().are_known() {
-            for view in all(&self.services.streams.catalog().await?).filter(|view| view.stream.tenant == *tenant) {
+            let catalog = self.services.streams.catalog().await?;
+            confirm_deletion(&self.metadata.store, tenant).await?;
+            for view in all(&catalog).filter(|view| view.stream.tenant == *tenant) {
                 self.services.streams.delete(&view.stream).await?;
                 deleted += 1;
             }

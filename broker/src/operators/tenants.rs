@@ -4,7 +4,7 @@ use super::{Nodes, ending};
 use crate::services::deleted_data;
 use crate::services::editor::Editor;
 use crate::services::errors::refused;
-use crate::services::tenants::{begin_deletion, confirm_disabled, finish_deletion, is_disabled};
+use crate::services::tenants::{begin_deletion, confirm_deletion, finish_deletion};
 use base_types::{Message, QoS, TenantId};
 use bytes::Bytes;
 use futures_util::future::join_all;
@@ -14,7 +14,7 @@ use hermod_data_path::tenants::quotas::{Quota, Shortage};
 use hermod_data_path::tenants::usage::{Tally, Traffic};
 use management::AskError;
 use management::model::{self, DeletedTenant, EndedSessions, QuotaUse};
-use metadata_store::Table;
+use metadata_store::{Store, Table};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -37,17 +37,14 @@ fn failed(error: impl ToString) -> AskError {
     AskError::Failed(error.to_string())
 }
 
-fn was_enabled(tenant: &TenantId) -> AskError {
-    AskError::conflict(format!("the tenant {:?} was enabled while it was deleted", tenant.as_str()))
-}
-
 /// Deletes all retained messages of a tenant.
-async fn delete_retained(node: &Node, tenant: &TenantId) -> Result<(), AskError> {
+async fn delete_retained(node: &Node, store: &Store, tenant: &TenantId) -> Result<(), AskError> {
     let mut after = None;
     loop {
         let (topics, from) =
             (node.retain.topics(tenant, after.as_ref(), AT_ONCE).map_err(failed)?, node.newest_order());
         let Some(last) = topics.last().cloned() else { return Ok(()) };
+        confirm_deletion(store, tenant).await?;
         let deletions = topics.into_iter().map(|topic| {
             let (payload, properties, qos) = (Bytes::new(), Bytes::new(), QoS::AtMostOnce);
             let empty = Message { topic, payload, qos, retain: true, properties, expires_at: None, publisher: None };
@@ -145,19 +142,14 @@ impl Nodes {
         begun.await
     }
 
-    /// Returns a tenant that is being deleted. An operator may have enabled it again meanwhile.
-    async fn disabled(&self, name: String) -> Result<TenantId, AskError> {
-        let id = id(name)?;
-        if confirm_disabled(&self.metadata.store, &id).await? { Ok(id) } else { Err(was_enabled(&id)) }
-    }
-
     pub(super) async fn end_sessions_of_tenant(&self, name: String) -> Result<u64, AskError> {
-        let (id, until) = (self.disabled(name).await?, Instant::now() + STEP_WITHIN);
+        let (id, until) = (id(name)?, Instant::now() + STEP_WITHIN);
         let (mut ended, mut after) = (0, None);
         while Instant::now() < until {
             let sessions = self.node.inbox.list(&id, after.as_ref(), AT_ONCE);
             let Some(last) = sessions.last() else { break };
             after = Some(last.inbox.client.clone());
+            confirm_deletion(&self.metadata.store, &id).await?;
             let clients = sessions.iter().map(|session| session.inbox.client.as_str().to_owned()).collect();
             match ending::end_sessions(&self.node, &id, clients).await {
                 Some(EndedSessions::All(some) | EndedSessions::Partly { ended: some, .. }) => {
@@ -179,7 +171,8 @@ impl Nodes {
     }
 
     pub(super) async fn delete_tenant(&self, editor: &Editor<'_>, name: String) -> Result<DeletedTenant, AskError> {
-        let (id, node) = (self.disabled(name).await?, &self.node);
+        let (id, node, store) = (id(name)?, &self.node, &*self.metadata.store);
+        confirm_deletion(store, &id).await?;
         node.inbox.linearize().await.map_err(failed)?;
         // In this order, a recovery in between can't pair its Raft group with the higher count of the one before.
         let groups = node.inbox.lineages();
@@ -189,7 +182,7 @@ impl Nodes {
         node.retain.fresh().await.map_err(failed)?;
         let before = node.retain.usage_of(&id).topics;
         if node.inbox.count_of(&id) == 0 {
-            timeout(STEP_WITHIN, delete_retained(node, &id)).await.unwrap_or(Ok(()))?;
+            timeout(STEP_WITHIN, delete_retained(node, store, &id)).await.unwrap_or(Ok(()))?;
             node.retain.fresh().await.map_err(failed)?;
         }
         let left = node.retain.usage_of(&id).topics;
@@ -203,7 +196,7 @@ impl Nodes {
             self.services.bridges.remove_tenant(editor, &id).await?;
             let what = format!("delete the users of the tenant {:?}", id.as_str());
             let finished = editor.edit(&what, |draft| {
-                is_disabled(draft, &id).then(|| finish_deletion(draft, &id)).ok_or_else(|| was_enabled(&id))?;
+                finish_deletion(draft, &id)?;
                 deleted_data::record(draft, &id, (&groups, &below), generation);
                 Ok(())
             });

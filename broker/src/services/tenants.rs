@@ -6,6 +6,7 @@ use super::census::COUNT_EVERY;
 use super::editor::{DELETED, Editor, REUSED, deletion_of};
 use super::errors::refused;
 use base_cluster::Cluster;
+use base_kv_api::KvError;
 use base_types::{TenantId, WallMs};
 use hermod_data_path::delivery::node::Node;
 use hermod_data_path::tenants::groups::{Groups, LABEL};
@@ -13,7 +14,7 @@ use hermod_data_path::tenants::quotas::Quota;
 use inbox_store::TenantLimits;
 use management::AskError;
 use management::Condition;
-use metadata_store::{Draft, Key, Row, Scope, Store, Table, View};
+use metadata_store::{Draft, Key, Row, Scope, Store, Table, Tables, View};
 use mqtt_session::Settings;
 use node_config::{NodeConfig, Overrides, SettingError, override_setting, plain_setting, setting_name};
 use parking_lot::Mutex;
@@ -79,14 +80,36 @@ pub(crate) fn is_disabled(draft: &mut Draft<'_>, tenant: &TenantId) -> bool {
     draft.get(&key(tenant, ENABLED)).is_some_and(|row| row.value == r#""false""#)
 }
 
-/// Returns whether a tenant is disabled, once this node has all committed changes. Until then, a pending deletion may
-/// come from a removed token, or be meant for an earlier tenant with this name.
-pub(crate) async fn confirm_disabled(store: &Store, tenant: &TenantId) -> Result<bool, AskError> {
+/// Returns whether a tenant is deleted and still disabled. Deletions are not recorded until the tables are imported.
+fn deletion_stands(tables: Tables<'_>, tenant: &TenantId) -> Result<bool, KvError> {
+    let is_recorded = tables.get(&deletion_of(tenant))?.is_some_and(|row| row.value == DELETED);
+    let is_disabled = tables.get(&key(tenant, ENABLED))?.is_some_and(|row| row.value == r#""false""#);
+    Ok(is_disabled && (is_recorded || tables.head()?.is_none()))
+}
+
+fn deletion_stopped(tenant: &TenantId) -> AskError {
+    AskError::conflict(format!(
+        "the tenant {:?} was enabled while it was deleted, or its deletion is not recorded; delete it again if that is \
+         still wanted",
+        tenant.as_str()
+    ))
+}
+
+/// Fails unless the deletion of a tenant is committed, and nobody has enabled the tenant since. Call it between listing
+/// data and deleting it, so that the list has nothing of a later tenant with this name.
+pub(crate) async fn confirm_deletion(store: &Store, tenant: &TenantId) -> Result<(), AskError> {
     if !Box::pin(store.catch_up()).await {
         let why = "the route store has no quorum, so this node deletes no data of the tenant; try again";
         return Err(AskError::Failed(why.to_owned()));
     }
-    Ok(store.view().cached_row(&key(tenant, ENABLED)).is_some_and(|row| row.value == r#""false""#))
+    let committed = store.view().read_committed(|tables| deletion_stands(tables, tenant));
+    // A pending change may have enabled the tenant.
+    let in_force = store.view().read(|tables| deletion_stands(tables, tenant));
+    match (committed, in_force) {
+        (Ok(true), Ok(true)) => Ok(()),
+        (Err(error), _) | (_, Err(error)) => Err(AskError::Failed(error.to_string())),
+        (Ok(_), Ok(_)) => Err(deletion_stopped(tenant)),
+    }
 }
 
 /// Begins to delete a tenant: disables it, removes its tokens, and keeps anybody from adding users or tokens.
@@ -100,9 +123,13 @@ pub(crate) fn begin_deletion(draft: &mut Draft<'_>, tenant: &TenantId) {
 }
 
 /// Deletes the users, bans and settings of a tenant. It stays disabled, because its clients may have JWTs.
-pub(crate) fn finish_deletion(draft: &mut Draft<'_>, tenant: &TenantId) {
+pub(crate) fn finish_deletion(draft: &mut Draft<'_>, tenant: &TenantId) -> Result<(), AskError> {
+    if !is_disabled(draft, tenant) || draft.get(&deletion_of(tenant)).is_some_and(|row| row.value == REUSED) {
+        return Err(deletion_stopped(tenant));
+    }
     [Table::Users, Table::Bans, Table::Settings].into_iter().for_each(|table| draft.clear(table, tenant));
     begin_deletion(draft, tenant);
+    Ok(())
 }
 
 impl TenantSettings {

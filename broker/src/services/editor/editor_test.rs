@@ -3,13 +3,13 @@
 use super::*;
 use crate::services::deleted_data;
 use crate::services::deletions::Deletions;
-use crate::services::tenants::{begin_deletion, confirm_disabled};
+use crate::services::tenants::{begin_deletion, confirm_deletion, finish_deletion};
 use base_kv_api::testing::MemGroup;
 use base_kv_api::{ApplyCx, Coproc, KvError, KvRead, KvSpace};
 use base_types::{ManualClock, NodeId, WallMs};
 use bytes::Bytes;
 use hermod_data_path::delivery::revived::DeletedBelow;
-use metadata_store::MetadataCoproc;
+use metadata_store::{MetadataCoproc, Row};
 use std::sync::Arc;
 use tempfile::TempDir;
 
@@ -193,11 +193,49 @@ async fn a_pending_deletion_by_a_removed_token_may_remove_no_data() {
     let version = nodes.cut_off.view().cached_row(&token).unwrap().version;
     nodes.group.hold(1);
     nodes.commit(|draft| assert!(draft.remove(&token))).await;
+    nodes.commit(|draft| draft.put(key(Table::Settings, "Enabled"), r#""false""#.to_owned(), None)).await;
     let editor = Editor::new(&nodes.cut_off, None, Author { token: Some((token, version)), ..Author::default() });
     change(&editor, |draft| begin_deletion(draft, &acme())).await.unwrap();
-    assert!(confirm_disabled(&nodes.cut_off, &acme()).await.is_err());
+    assert!(matches!(confirm_deletion(&nodes.cut_off, &acme()).await, Err(AskError::Failed(_))));
     nodes.group.release(1);
-    assert_eq!(confirm_disabled(&nodes.cut_off, &acme()).await, Ok(false));
+    assert!(is_conflict(&confirm_deletion(&nodes.cut_off, &acme()).await));
     nodes.commit(|draft| begin_deletion(draft, &acme())).await;
-    assert_eq!(confirm_disabled(&nodes.cut_off, &acme()).await, Ok(true));
+    assert_eq!(confirm_deletion(&nodes.cut_off, &acme()).await, Ok(()));
+}
+
+fn is_conflict(result: &Result<(), AskError>) -> bool {
+    matches!(result, Err(AskError::Status(StatusCode::CONFLICT, _)))
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_deletion_spares_a_later_tenant_that_is_disabled_until_that_is_deleted_too() {
+    let (nodes, user) = (Partition::new().await, key(Table::Users, "new"));
+    let editor = Editor::committing(&nodes.leader, None);
+    nodes.commit(|draft| begin_deletion(draft, &acme())).await;
+    let reused = nodes.commit(|draft| {
+        draft.put(deletion_of(&acme()), REUSED.to_owned(), None);
+        draft.put(user.clone(), "{}".to_owned(), None);
+    });
+    reused.await;
+    assert!(is_conflict(&confirm_deletion(&nodes.leader, &acme()).await));
+    assert!(is_conflict(&editor.edit("test", |draft| finish_deletion(draft, &acme())).await));
+    assert!(nodes.has(&user));
+
+    nodes.commit(|draft| begin_deletion(draft, &acme())).await;
+    assert_eq!(confirm_deletion(&nodes.leader, &acme()).await, Ok(()));
+    assert_eq!(editor.edit("test", |draft| finish_deletion(draft, &acme())).await, Ok(()));
+    assert!(!nodes.has(&user));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_deletion_needs_no_record_while_a_node_may_run_an_older_release() {
+    let (clock, directory) = (Arc::new(ManualClock::new(WallMs(1_000_000))), tempfile::tempdir().unwrap());
+    let (coproc, feed) = MetadataCoproc::new(NoRoutes);
+    let group = MemGroup::new([coproc], clock.clone()).unwrap();
+    let store = Store::open(Arc::new(group.on(0)), feed, NodeId(1), clock, directory.path());
+    assert!(is_conflict(&confirm_deletion(&store, &acme()).await));
+    let (version, value) = (Version { number: 1, node: NodeId(2) }, r#""false""#.to_owned());
+    let row = Row { version, created: version, changed: WallMs(1), until: None, value };
+    store.view().set_interim(&[(key(Table::Settings, "Enabled"), Some(row))]);
+    assert_eq!(confirm_deletion(&store, &acme()).await, Ok(()));
 }
