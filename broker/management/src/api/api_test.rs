@@ -432,3 +432,9 @@ async fn the_pending_deletion_of_a_tenant_deletes_no_data() {
     let (status, text) = delete_while_cut_off("/api/v1/tenants/acme").await;
     assert!(status == 503 && text.contains("no data was deleted"), "{status} {text}");
 }
+
+#[tokio::test]
+async fn the_pending_removal_of_a_bridge_keeps_its_queue() {
+    let (status, text) = delete_while_cut_off("/api/v1/bridges/a").await;
+    assert!(status == 200 && text.contains("The queue of the bridge is kept"), "{status} {text}");
+}

@@ -47,6 +47,12 @@ pub(super) fn routes() -> [Route; 3] {
                     }
                     None => management.commit(&caller, ask::RemoveBridge { name: name.clone() }).await?,
                 };
+                // A pending removal may be discarded, and the bridge then needs its queue.
+                if let Some(pending) = &mut removed.warning {
+                    pending.push_str(". The queue of the bridge is kept; repeat this when `hermod bridges` lists it");
+                    audit!(management.gate, &caller, {}, "removed the bridge {name:?}");
+                    return Ok(Done::one(removed));
+                }
                 let (tenant, client) = removed.answer.clone();
                 let question = ask::EndSessions { client_ids: vec![client] };
                 let (_, kept) = end_sessions(&*management.of_tenant(tenant, false).cluster, &question).await;
@@ -54,11 +60,10 @@ pub(super) fn routes() -> [Route; 3] {
                     audit!(management.gate, &caller, {}, "removed the bridge {name:?}");
                 }
                 if let Some(why) = kept {
-                    let left = format!("its queue may remain: {why}; if `hermod bridges` lists it later, repeat this");
-                    match &mut removed.warning {
-                        Some(pending) => *pending = format!("{pending}. The bridge is removed, but {left}"),
-                        None => return Err(Problem::Unavailable(format!("the bridge is removed, but {left}"))),
-                    }
+                    return Err(Problem::Unavailable(format!(
+                        "the bridge is removed, but its queue may remain: {why}; if `hermod bridges` lists it later, \
+                         repeat this"
+                    )));
                 }
                 Ok(Done::one(removed))
             })
