@@ -27,6 +27,7 @@ mod streams;
 mod successors;
 mod survivors;
 mod tenants;
+mod tokens;
 mod upgrade;
 mod wills;
 

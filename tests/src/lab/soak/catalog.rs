@@ -177,7 +177,7 @@ pub(super) static KINDS: &[Kind] = &[
         revocations::while_cut_off,
         &[
             ("reads", &["queue", "stream", "retained"]),
-            ("writes", &["nothing", "retained", "in-flight", "awaiting-service"]),
+            ("writes", &["nothing", "retained", "in-flight", "awaiting-service", "deletion"]),
         ],
     ),
     action(

@@ -48,7 +48,7 @@ pub(super) fn publish(site: &mut Site<'_>, tenant: &str, payload: &'static str) 
     publish_as(site, tenant, payload, false)
 }
 
-fn publish_as(site: &mut Site<'_>, tenant: &str, payload: &'static str, retain: bool) -> io::Result<()> {
+pub(super) fn publish_as(site: &mut Site<'_>, tenant: &str, payload: &'static str, retain: bool) -> io::Result<()> {
     let tenant = tenant.to_owned();
     site.retry(move |mqtt, _| {
         match login(mqtt, &tenant, Connect::clean(Level::V5, "writer"))?.publish("secret", payload, 1, retain)? {
@@ -91,6 +91,9 @@ fn remove_user(site: &mut Site<'_>, tenant: &str, user: &str) -> io::Result<()> 
 pub(super) fn while_cut_off(site: &mut Site<'_>) -> io::Result<()> {
     if site.step.is("writes", "in-flight") {
         return site.without_fault(deny_retries);
+    }
+    if site.step.is("writes", "deletion") {
+        return site.without_fault(super::tokens::delete_disabled_tenant);
     }
     if site.step.is("writes", "awaiting-service") {
         return site.without_fault(super::service::revoke_during_check);
