@@ -215,7 +215,8 @@ impl RetainCoproc {
                 Reply::Done
             }
             Command::Guarded { tenant, generation, then } => {
-                if generations::stored(&tenant, &*space)? < generation {
+                let stores = !matches!(*then, Command::Tell { .. });
+                if stores && generations::stored(&tenant, &*space)? < generation {
                     // The sender may know the generation from a recovery that is being undone, so remove no message.
                     if self.has_messages(&tenant) {
                         return Ok(Reply::Revived);

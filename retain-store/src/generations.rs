@@ -71,13 +71,13 @@ impl Generations {
         self.of(tenant).unwrap_or(0).max(self.entered(tenant))
     }
 
-    /// Returns whether a command sets a retained message, and was sent before the stored generation of its tenant
+    /// Returns whether a command publishes a message, and was sent before the stored generation of its tenant
     /// began. Imports don't count, because nobody would repeat them.
     pub(crate) fn has_ended(&self, command: &Command, sent_in: u32) -> bool {
         match command {
             Command::Guarded { generation, then, .. } => self.has_ended(then, *generation),
             Command::Once { publish, .. } => self.has_ended(publish, sent_in),
-            Command::Set { tenant, .. } => sent_in < self.entered(tenant),
+            Command::Set { tenant, .. } | Command::Tell { tenant, .. } => sent_in < self.entered(tenant),
             _ => false,
         }
     }

@@ -246,3 +246,18 @@ async fn messages_are_stored_although_the_route_store_lacks_the_latest_generatio
         }
     }
 }
+
+#[tokio::test]
+async fn a_message_that_is_not_retained_is_refused_only_if_it_was_published_before_a_deletion() {
+    let publish = async |replica: &Replica| {
+        let plain = Arc::new(Message { retain: false, ..message("a", "plain", None) });
+        replica.store.clone().in_cluster().publish(&tenant("t"), plain, live(1)).await
+    };
+    let [away, quorum] = [(); 2].map(|()| Replica::over(MemSpace::default(), 1_000, false));
+    publish(&away).await.unwrap();
+    let on_its_way = away.host.lock().proposed.clone();
+    quorum.store.begin_generation(&tenant("t"), 0).await.unwrap();
+    assert_eq!(quorum.range.mutate(on_its_way).await.unwrap(), Reply::Ended.encode());
+    assert_eq!(publish(&quorum).await, Ok(()));
+    assert_eq!(publish(&Replica::recovered().await).await, Ok(()), "it can't mix with the revived messages");
+}

@@ -70,7 +70,7 @@ impl RetainStore {
         Self { in_cluster: true, ..self }
     }
 
-    /// Returns the form in which a command that stores a published message of a tenant must be proposed.
+    /// Returns the form in which a command with a published message of a tenant must be proposed.
     fn guard(&self, tenant: &TenantId, command: Bytes) -> Bytes {
         self.figures.generations.guard_published(tenant, command)
     }
@@ -234,8 +234,8 @@ impl RetainStore {
         if message.retain {
             return Box::pin(self.set(tenant, &message, from, waited, Command::encode_set_and_tell));
         }
-        let told = self.range.mutate(Command::encode_tell(tenant, &message));
-        Box::pin(async move { reply(told.await).map(drop) })
+        let told = self.range.mutate(self.guard(tenant, Command::encode_tell(tenant, &message)));
+        Box::pin(async move { changed(reply(told.await)?, None) })
     }
 
     /// Delivers the will of the connection `from`, as [`RetainStore::publish`] does, but only once: further calls
