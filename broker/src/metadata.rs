@@ -66,6 +66,8 @@ impl Metadata {
     pub(crate) fn start(parts: Parts<'_>, stop: &CancellationToken) -> Arc<Self> {
         let Parts { node, host, range, feed, mesh, membership, data_dir, users } = parts;
         let clock = Arc::clone(&node.calendar);
+        let watched = feed.clone();
+        node.check_access_with(move || watched.is_settled());
         let store = Arc::new(Store::open(Arc::new(range.clone()), feed, node.run.node, clock, data_dir));
         let cluster = membership.map(|membership| membership.cluster.clone());
         let migration = Migration::open(gossiped::Parts {

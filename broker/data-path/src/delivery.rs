@@ -11,6 +11,7 @@ pub(crate) mod connections;
 mod controls;
 pub mod detach;
 pub mod gate;
+mod generations;
 pub(crate) mod latest_connections;
 mod lease;
 pub mod live;

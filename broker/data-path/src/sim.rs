@@ -4,7 +4,7 @@
 use crate::delivery::confirmation;
 use crate::delivery::gate::Permit;
 use crate::delivery::node::{ClientLimits, Node, NodeParts};
-use crate::delivery::publish::{AtOnce, DiskFull, Publication};
+use crate::delivery::publish::{AtOnce, Publication};
 use crate::delivery::routes::OwnRoutes;
 use crate::delivery::routing::{DeliveryPath, Receivers};
 use crate::delivery::store_events::{EventQueues, StoreEvents};
@@ -13,7 +13,7 @@ use crate::machine::disk::Disk;
 use crate::tenants::owners::Owners;
 use base_kv_api::RangeClient;
 use base_rpc::Mesh;
-use base_types::{Clock, ConnectionOrder, Message, TenantId};
+use base_types::{Clock, ConnectionOrder, Message};
 use dist_worker::DistWorker;
 use inbox_api::{InboxError, InboxFuture, InboxListener, InsertOutcome, Origin};
 use inbox_store::InboxStore;
@@ -32,8 +32,6 @@ pub use crate::sessions::{follow as follow_sessions, open as open_sessions};
 /// Highest age of a confirmation that a node knows all subscription routes. An acknowledged message has reached every
 /// subscription that was acknowledged at least this long before it.
 pub const BOUND: Duration = confirmation::BOUND;
-
-const DISK_FULL: &str = "the disk is full";
 
 /// Services of a simulated node.
 pub struct Parts {
@@ -114,13 +112,13 @@ impl Broker {
 
     /// Publishes a message of a client at once. The future waits until it is queued for the persistent sessions.
     pub fn publish(&self, message: Message, origin: Origin) -> InboxFuture<Vec<InsertOutcome>> {
-        let (tenant, message) = (TenantId::default(), Arc::new(message));
-        let of_client = Publication::in_order(&tenant, &message, ConnectionOrder::default());
+        let message = Arc::new(message);
+        let of_client = Publication::in_order(&self.0.tenants.default, &message, ConnectionOrder::default());
         let publication = Publication { path: DeliveryPath::default(), origin, ..of_client };
         let nothing = || Box::pin(std::future::ready(Ok(Vec::new()))) as InboxFuture<_>;
         match self.0.publish(&Permit::unchecked(), publication, &mut Receivers::default(), &mut AtOnce(&self.0)) {
             Ok(mut dispatched) => dispatched.commits.take_queued().unwrap_or_else(nothing),
-            Err(DiskFull) => Box::pin(std::future::ready(Err(InboxError::Unavailable { cause: DISK_FULL.to_owned() }))),
+            Err(refused) => Box::pin(std::future::ready(Err(InboxError::Unavailable { cause: refused.to_string() }))),
         }
     }
 }

@@ -35,6 +35,8 @@ pub struct Tenant {
     settings: ArcSwap<Settings>,
     /// Number of times that the tenant has been enabled again.
     reopenings: AtomicU32,
+    /// Copy of [`Tenants::generation`], which each message needs.
+    generation: AtomicU32,
     pub meter: Meter,
     limits: Limits,
     /// Messages that wait for their commit.
@@ -44,10 +46,10 @@ pub struct Tenant {
 }
 
 impl Tenant {
-    fn new(id: TenantId, settings: Arc<Settings>, shards: usize) -> Arc<Self> {
+    fn new(id: TenantId, settings: Arc<Settings>, generation: u32, shards: usize) -> Arc<Self> {
         let (limits, [commits, deliveries]) = (Limits::default(), [COMMITS_MIN, DELIVERIES_MIN].map(Backlog::new));
-        let (reopenings, meter) = (AtomicU32::new(0), Meter::new(shards));
-        let tenant = Self { id, settings: settings.into(), reopenings, meter, limits, commits, deliveries };
+        let (reopenings, generation, meter) = (AtomicU32::new(0), AtomicU32::new(generation), Meter::new(shards));
+        let tenant = Self { id, settings: settings.into(), reopenings, generation, meter, limits, commits, deliveries };
         tenant.update_limits(&tenant.meter.tally());
         Arc::new(tenant)
     }
@@ -60,6 +62,12 @@ impl Tenant {
     /// Returns how often the tenant has been enabled again. Each time, its name may have passed to a new tenant.
     pub(crate) fn reopenings(&self) -> u32 {
         self.reopenings.load(Ordering::SeqCst)
+    }
+
+    /// Returns the [generation](Tenants::generation) of the tenant's name.
+    #[inline]
+    pub(crate) fn generation(&self) -> u32 {
+        self.generation.load(Ordering::Acquire)
     }
 }
 
@@ -81,7 +89,7 @@ pub struct Tenants {
     /// Session numbers that the deletions of tenants have recorded, by tenant and range.
     pub deleted: ArcSwap<HashMap<TenantId, BTreeMap<u64, u64>>>,
     /// Generation of each name whose tenant was ever deleted.
-    pub generations: ArcSwap<HashMap<TenantId, u32>>,
+    generations: ArcSwap<HashMap<TenantId, u32>>,
     /// Tenants whose deletion record can't be read. Their data may be that of an earlier tenant with the same name.
     pub damaged_deletions: ArcSwap<HashSet<TenantId>>,
     shards: usize,
@@ -90,7 +98,7 @@ pub struct Tenants {
 impl Tenants {
     pub(crate) fn new(defaults: Settings, shards: usize) -> Self {
         let defaults = Arc::new(defaults);
-        let default = Tenant::new(TenantId::default(), Arc::clone(&defaults), shards);
+        let default = Tenant::new(TenantId::default(), Arc::clone(&defaults), 0, shards);
         let (others, has_had_others, connected, compete, groups, deleted, damaged_deletions) = Default::default();
         Self {
             default,
@@ -121,7 +129,7 @@ impl Tenants {
     pub fn find(&self, id: &TenantId) -> Arc<Tenant> {
         self.known(id).unwrap_or_else(|| {
             self.has_had_others.store(true, Ordering::Relaxed);
-            let new = || Tenant::new(id.detached(), self.defaults.load_full(), self.shards);
+            let new = || Tenant::new(id.detached(), self.defaults.load_full(), self.generation(id), self.shards);
             Arc::clone(self.others.write().entry(id.detached()).or_insert_with(new))
         })
     }
@@ -140,6 +148,16 @@ impl Tenants {
     /// in a batch.
     pub(crate) fn generation(&self, id: &TenantId) -> u32 {
         self.generations.load().get(id).copied().unwrap_or(0)
+    }
+
+    /// Sets the generation of each name whose tenant was ever deleted, and returns whether any has changed.
+    pub fn set_generations(&self, generations: &Arc<HashMap<TenantId, u32>>) -> bool {
+        // The lock keeps `find` from adding a tenant with an outdated copy.
+        let others = self.others.read();
+        for tenant in others.values().chain([&self.default]) {
+            tenant.generation.store(generations.get(&tenant.id).copied().unwrap_or(0), Ordering::Release);
+        }
+        self.generations.swap(Arc::clone(generations)) != *generations
     }
 
     /// Returns whether nobody may read the data of a tenant, because its deletion record is damaged.

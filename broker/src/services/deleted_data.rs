@@ -133,8 +133,8 @@ fn apply(node: &Node, records: impl Iterator<Item = (TenantId, String)>) {
     let before = node.tenants.damaged_deletions.load_full();
     node.tenants.damaged_deletions.store(Arc::new(before.union(&damaged).cloned().collect()));
     let generations = Arc::new(generations);
-    let is_any_replaced = node.tenants.generations.swap(Arc::clone(&generations)) != generations;
     node.retain.set_generations(Arc::clone(&generations));
+    let is_any_replaced = node.tenants.set_generations(&generations);
     node.inbox.streams().set_generations(generations);
     node.tenants.deleted.store(Arc::new(sessions));
     node.tenants.damaged_deletions.store(Arc::new(damaged));

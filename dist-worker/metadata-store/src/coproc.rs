@@ -44,10 +44,11 @@ impl<C: Coproc> Coproc for MetadataCoproc<C> {
     }
 
     fn applied(&mut self) {
-        self.other.applied();
+        // A reader of the new routes must be able to tell that the view is behind them.
         if let Some(touched) = self.touched.take() {
             self.feed.send(touched);
         }
+        self.other.applied();
     }
 
     fn reset(&mut self, keys: &dyn KvRead) -> Result<(), KvError> {

@@ -5,6 +5,7 @@ use crate::txn::{Txn, Write};
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::sync::Notify;
 
 /// Maximum number of keys in [`Touched::Keys`].
@@ -52,19 +53,44 @@ impl Touched {
 
 /// Connection from a [`MetadataCoproc`](crate::MetadataCoproc) to its [`View`](crate::View).
 #[derive(Clone, Debug, Default)]
-pub struct Feed(Arc<(Mutex<Option<Touched>>, Notify)>);
+pub struct Feed(Arc<Shared>);
+
+#[derive(Debug, Default)]
+struct Shared {
+    touched: Mutex<Option<Touched>>,
+    arrived: Notify,
+    /// Number of calls of [`Feed::send`].
+    sent: AtomicU64,
+    /// Number of those calls whose changes the watchers have got.
+    settled: AtomicU64,
+}
 
 impl Feed {
     pub(crate) fn send(&self, touched: Touched) {
-        self.0.0.lock().get_or_insert_default().absorb(touched);
-        self.0.1.notify_one();
+        let mut waiting = self.0.touched.lock();
+        waiting.get_or_insert_default().absorb(touched);
+        self.0.sent.fetch_add(1, Ordering::AcqRel);
+        drop(waiting);
+        self.0.arrived.notify_one();
     }
 
-    pub(crate) fn take(&self) -> Option<Touched> {
-        self.0.0.lock().take()
+    /// Returns the changes so far, and the number to [settle](Self::settle) once they are in force.
+    pub(crate) fn take(&self) -> (Option<Touched>, u64) {
+        let mut waiting = self.0.touched.lock();
+        (waiting.take(), self.0.sent.load(Ordering::Acquire))
+    }
+
+    pub(crate) fn settle(&self, taken: u64) {
+        self.0.settled.store(taken, Ordering::Release);
+    }
+
+    /// Returns whether all changes that the replica has applied are in force. Takes no lock.
+    #[must_use]
+    pub fn is_settled(&self) -> bool {
+        self.0.sent.load(Ordering::Acquire) <= self.0.settled.load(Ordering::Acquire)
     }
 
     pub(crate) async fn sent(&self) {
-        self.0.1.notified().await;
+        self.0.arrived.notified().await;
     }
 }

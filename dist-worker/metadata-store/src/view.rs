@@ -178,7 +178,7 @@ impl View {
     /// Fails like [`Self::read`]. The watchers then keep their rows, unless those belong to another cluster.
     pub fn refresh(&self) -> Result<(), Unavailable> {
         let mut followers = self.followers.lock();
-        let touched = self.feed.take();
+        let (touched, taken) = self.feed.take();
         let Some(mut touched) = (if followers.is_loaded { touched } else { Some(Touched::All) }) else { return Ok(()) };
         let head = self.head().map_or(0, |head| head.changes);
         // Whether a pending transaction takes effect can change with any row.
@@ -190,6 +190,7 @@ impl View {
                 self.announce(&followers, changes, !was_loaded);
                 followers.announce_users(touched);
                 followers.head_watchers.iter().for_each(|watcher| watcher(head));
+                self.feed.settle(taken);
                 Ok(())
             }
             Err(error) => {

@@ -7,7 +7,7 @@ use super::gate::Permit;
 use super::live::SessionRef;
 use super::mailbox::{ShardCommand, ShardHandle};
 use super::node::Node;
-use super::publish::{AtOnce, DiskFull, Publication};
+use super::publish::{AtOnce, Publication, Refused};
 use super::routing::{DeliveryPath, Receivers};
 use base_types::{
     ClientKey, ConnectionOrder, Message, NodeRun, SubscriptionFilter, SubscriptionOptions, TenantId, TopicName, WallMs,
@@ -163,9 +163,14 @@ impl Node {
         let mut routed = Matches::default();
         self.dist.matches(tenant, &message.topic, &mut routed);
         let has_subscribers = !routed.is_empty() || !self.live_subscribers(tenant, &message.topic).is_empty();
-        let publication = Publication::in_order(tenant, &message, self.newest_order());
+        let account = self.tenants.find(tenant);
+        let publication = Publication::in_order(&account, &message, self.newest_order());
         let published = self.publish(&permit, publication, &mut Receivers::default(), &mut AtOnce(self));
-        for commit in published.map_err(|DiskFull| NotStored::DiskFull)?.commits {
+        let published = published.map_err(|refused| match refused {
+            Refused::DiskFull => NotStored::DiskFull,
+            Refused::TenantDeleted => NotStored::Queues(InboxError::Unavailable { cause: refused.to_string() }),
+        });
+        for commit in published?.commits {
             match commit {
                 Commit::Queued(queued) => _ = queued.await.map_err(NotStored::Queues)?,
                 Commit::Retained(retained) => retained.await.map_err(NotStored::Retained)?,

@@ -58,13 +58,22 @@ pub enum NotAdmitted {
 
 /// Proof that a message has passed the gate.
 #[derive(Debug)]
-pub struct Permit(());
+pub struct Permit {
+    generation: u32,
+}
+
+impl Permit {
+    /// Returns the [generation](Tenant::generation) to which the publisher belongs.
+    pub(crate) fn generation(&self) -> u32 {
+        self.generation
+    }
+}
 
 #[cfg(feature = "sim")]
 impl Permit {
     /// Returns a permit without any check. The simulator skips the checks on purpose, to prove that it finds the loss.
     pub(crate) fn unchecked() -> Self {
-        Self(())
+        Self { generation: 0 }
     }
 }
 
@@ -72,12 +81,19 @@ impl Permit {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Pass {
     entrance: Entrance,
+    generation: u32,
     closed: Option<Closed>,
     queue_shortage: Option<Shortage>,
     storage_quota: Option<u64>,
 }
 
 impl Pass {
+    /// Returns the pass for a publisher that has logged in during this generation of its tenant.
+    #[inline]
+    pub(crate) fn of_generation(self, generation: u32) -> Self {
+        Self { generation, ..self }
+    }
+
     /// Returns why the pass admits only messages with QoS 0, which nobody acknowledges.
     pub(crate) fn closed(&self) -> Option<Closed> {
         self.closed
@@ -90,7 +106,7 @@ impl Pass {
             return Err(NotAdmitted::Closed(closed));
         }
         if !self.entrance.has_quotas() {
-            return Ok(Permit(()));
+            return Ok(Permit { generation: self.generation });
         }
         if let Some(shortage) = node.shortage(tenant, self.queue_shortage, message) {
             return Err(NotAdmitted::Shortage(shortage));
@@ -103,7 +119,7 @@ impl Pass {
         {
             return Err(NotAdmitted::Stream(node.refuse_for_stream(&tenant.id, message, &stream)));
         }
-        Ok(Permit(()))
+        Ok(Permit { generation: self.generation })
     }
 }
 
@@ -116,7 +132,13 @@ impl Node {
             None => (!self.confirmation.covers(now, since)).then_some(Closed::Unconfirmed),
         };
         let storage_quota = Quota::SessionBytes.limit(&tenant.settings());
-        Pass { entrance, closed, queue_shortage: tenant.queue_shortage(), storage_quota }
+        Pass {
+            entrance,
+            generation: tenant.generation(),
+            closed,
+            queue_shortage: tenant.queue_shortage(),
+            storage_quota,
+        }
     }
 
     /// Waits, without a time limit, until the gate is open for messages that arrived at `since`.

@@ -29,8 +29,8 @@ use mqtt_codec::ReasonCode;
 use mqtt_session::Settings;
 use mqtt_transport::Tls;
 use retain_store::RetainStore;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use telemetry::Metrics;
 use tokio::sync::oneshot;
@@ -90,6 +90,8 @@ pub struct Node {
     pub(crate) unchecked: Unchecked,
     pub(crate) rights: StoredRights,
     pub(crate) access_refresh: AccessRefresh,
+    /// See [`Self::check_access_with`].
+    pub(crate) access_check: OnceLock<Box<dyn Fn() -> bool + Send + Sync>>,
     /// See [`Self::set_access_changes`].
     pub(crate) access_changes: AtomicU64,
     pub(crate) open: OpenPublishes,
@@ -173,6 +175,7 @@ impl Node {
             unchecked: Unchecked::default(),
             rights: StoredRights::default(),
             access_refresh: AccessRefresh::new(),
+            access_check: OnceLock::new(),
             access_changes: AtomicU64::new(0),
             streams: KnownStreams::default(),
             queues: Queues::default(),

@@ -48,6 +48,7 @@ impl Held {
         &mut self,
         node: &Arc<Node>,
         tenant: &TenantId,
+        generation: u32,
         message: Arc<Message>,
         from: ConnectionOrder,
         waited: Duration,
@@ -59,7 +60,7 @@ impl Held {
         let keys = [topic, message.publisher.as_ref().map_or(topic, |client| OrderKey::of_publisher(tenant, client))];
         let behind = node.other_nodes.with_unconfirmed(topic);
         let earlier: Vec<_> = keys.iter().filter_map(|key| self.last.get(key).cloned()).collect();
-        if behind.is_empty() && earlier.is_empty() {
+        if behind.is_empty() && earlier.is_empty() && node.retain.generation(tenant) <= generation {
             return node.retain.publish_late(tenant, message, from, waited);
         }
         let (node, tenant, sent) = (Arc::clone(node), tenant.clone(), CancellationToken::new());
@@ -69,7 +70,8 @@ impl Held {
             let delivered = join_all(behind.into_iter().map(|to| node.other_nodes.has_delivered(to)));
             drop(tokio::time::timeout(HOLD_MAX, delivered).await);
             join_all(earlier.iter().map(CancellationToken::cancelled)).await;
-            let published = node.retain.publish_late(&tenant, message, from, waited);
+            let propose = || node.retain.publish_late(&tenant, message, from, waited);
+            let published = node.retain_in(&tenant, generation, propose).await;
             drop(sent);
             node.ordering.lock().forget_sent(keys);
             published.await

@@ -16,6 +16,7 @@ use crate::delivery::live::{SessionRef, Target};
 use crate::delivery::node::Node;
 use crate::delivery::routing::{DeliveryPath, Postponed, Receivers};
 use crate::records::counters;
+use crate::tenants::Tenant;
 use base_types::{Chain, ClientId, ConnectionOrder, Message, NodeId, QoS, TenantId};
 use inbox_api::{InboxError, Insert, Origin};
 use retain_store::api::{RetainError, RetainFuture};
@@ -26,7 +27,7 @@ use stream_api::StreamId;
 
 /// Message to publish, and all that its way to the receivers depends on.
 pub(crate) struct Publication<'a> {
-    pub(crate) tenant: &'a TenantId,
+    pub(crate) tenant: &'a Tenant,
     pub(crate) message: &'a Arc<Message>,
     /// Connection over which the publisher sent the message.
     pub(crate) source: PublisherConnection,
@@ -45,7 +46,7 @@ pub(crate) struct Publication<'a> {
 impl<'a> Publication<'a> {
     /// Returns a message without a connected publisher. All receivers get it, in the order of the retained messages.
     /// `connection` decides which of two messages of one publisher is newer.
-    pub(crate) fn in_order(tenant: &'a TenantId, message: &'a Arc<Message>, connection: ConnectionOrder) -> Self {
+    pub(crate) fn in_order(tenant: &'a Tenant, message: &'a Arc<Message>, connection: ConnectionOrder) -> Self {
         Self {
             tenant,
             message,
@@ -93,9 +94,14 @@ pub(crate) struct Dispatched {
     pub(crate) commits: Commits,
 }
 
-/// Error: the disk of this node is too full to store the message. Nobody has got it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct DiskFull;
+/// Reason why a message with a permit is not published.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum Refused {
+    #[error("the disk is full")]
+    DiskFull,
+    #[error("the tenant was deleted meanwhile, or this node can't read whether it was")]
+    TenantDeleted,
+}
 
 /// Carries messages to connected clients. A shard (a thread that serves connections) collects them for its next flush;
 /// other tasks send them at once.
@@ -145,16 +151,16 @@ impl Node {
     ///
     /// # Errors
     /// Fails if the message needs space on a full disk. A message with QoS 0 is not refused: it reaches only the
-    /// connected receivers then.
+    /// connected receivers then. Also fails if the receivers may belong to a later tenant than the publisher.
     pub(crate) fn publish(
         self: &Arc<Self>,
-        _: &Permit,
+        permit: &Permit,
         publication: Publication<'_>,
         receivers: &mut Receivers,
         courier: &mut impl Courier,
-    ) -> Result<Dispatched, DiskFull> {
-        let Publication { tenant, message, source, waited, reach, .. } = publication;
-        let path = publication.path;
+    ) -> Result<Dispatched, Refused> {
+        let Publication { message, source, waited, path, reach, .. } = publication;
+        let (tenant, generation) = (&publication.tenant.id, permit.generation());
 
         // Keep the order: earlier messages of the publisher leave first. Under the lock, the stores of the retained
         // messages and of the persistent sessions get the messages of this node in the same order.
@@ -166,19 +172,27 @@ impl Node {
         // Retain the message, and deliver it in the order of the retained messages. This comes before the search for
         // persistent sessions: a session subscribes first and reads the retained messages later, so it misses nothing.
         let held = order.as_mut().filter(|_| matches!(reach, Reach::All | Reach::Rest(_)));
-        let mut retained = held.map(|held| held.publish(self, tenant, Arc::clone(message), source.connection, waited));
+        let mut retained =
+            held.map(|held| held.publish(self, tenant, generation, Arc::clone(message), source.connection, waited));
 
         // Find the other receivers.
         let count = self.find_receivers(&publication, receivers);
+        // Clients and other nodes compare the generation themselves, but queues and streams don't. The rest of a
+        // message can't be repeated, so it is refused only after a known deletion.
+        let is_foreign = !receivers.inboxes.is_empty() && !self.routes_belong_to(tenant, generation);
+        if publication.tenant.generation() > generation || is_foreign && !matches!(reach, Reach::Rest(_)) {
+            receivers.postponed = Postponed::default();
+            return Err(Refused::TenantDeleted);
+        }
         if publication.is_traced {
-            self.trace_receivers(publication.tenant, message, receivers, count);
+            self.trace_receivers(tenant, message, receivers, count);
         }
         // A retained message has an ordered path, unless the disk was full when the path was chosen.
         let needs_disk = message.retain || !receivers.inboxes.is_empty() && self.disk.refuses();
         if needs_disk && !path.ordered && !matches!(reach, Reach::Rest(_)) {
             if message.qos > QoS::AtMostOnce {
                 receivers.postponed = Postponed::default();
-                return Err(DiskFull);
+                return Err(Refused::DiskFull);
             }
             self.metrics.node().dropped.inc(counters::DISK_ALARM);
             receivers.inboxes.clear();
@@ -187,7 +201,7 @@ impl Node {
             self.tally_unchecked(tenant, &message.topic);
         }
         if message.retain && !message.payload.is_empty() && self.other_nodes.is_in_cluster() {
-            retained = retained.map(|retained| self.then_queue_for_late(retained, &publication, receivers));
+            retained = retained.map(|retained| self.then_queue_for_late(retained, &publication, generation, receivers));
         }
         let stored = receivers.inboxes.len();
         let has_other_receivers = message.retain || count > stored;
@@ -226,14 +240,15 @@ impl Node {
         self: &Arc<Self>,
         retained: RetainFuture,
         publication: &Publication<'_>,
+        generation: u32,
         receivers: &mut Receivers,
     ) -> RetainFuture {
         let mut known = vec![Arc::new(std::mem::take(&mut receivers.known))];
         if let Reach::Rest(earlier) = publication.reach {
             known.extend_from_slice(earlier);
         }
-        let (node, tenant, message) = (Arc::clone(self), publication.tenant.clone(), Arc::clone(publication.message));
-        let generation = self.retain.generation(&tenant);
+        let (node, tenant, message) =
+            (Arc::clone(self), publication.tenant.id.clone(), Arc::clone(publication.message));
         Box::pin(async move {
             retained.await?;
             let queued = async {
@@ -242,11 +257,8 @@ impl Node {
                 if receivers.is_empty() {
                     return Ok(());
                 }
-                // The replica has each deletion that preceded these routes. After one, the message is retained no
-                // more, and the sessions are those of a later tenant (P13).
-                node.refresh_access();
-                if node.retain.generation(&tenant) > generation {
-                    return Ok(());
+                if !node.routes_belong_to(&tenant, generation) {
+                    return Err(InboxError::Unavailable { cause: Refused::TenantDeleted.to_string() });
                 }
                 let message = as_answer(&message);
                 node.inbox
@@ -264,7 +276,8 @@ impl Node {
     /// Writes the receivers of a message into `receivers`, except for those that get it with the retained messages.
     /// Returns the number of all receivers.
     fn find_receivers(&self, publication: &Publication<'_>, receivers: &mut Receivers) -> usize {
-        let Publication { tenant, message, publisher, path, reach, .. } = publication;
+        let Publication { message, publisher, path, reach, .. } = publication;
+        let tenant = &publication.tenant.id;
         if matches!(reach, Reach::All) && *path == DeliveryPath::default() && receivers.repeats(message) {
             return receivers.live.len();
         }

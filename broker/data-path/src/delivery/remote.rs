@@ -228,13 +228,10 @@ fn redirect(node: &Arc<Node>, to: NodeId, body: &Bytes, missed: Option<Bytes>, m
             continue;
         }
         match target {
-            _ if generation < node.tenants.generation(&tenant) => {
-                node.metrics.node().dropped.inc(counters::TENANT_DISABLED);
-            }
             // A node that has answered did not deliver the message, so the next attempt can't duplicate it.
             BatchTarget::Group(shared) if missed.is_some() || tried.len() < TRIES => {
                 let message = Arc::new(message);
-                if node.deliver_to_group(&tenant, &shared, &message, &tried) {
+                if node.deliver_to_group(&tenant, generation, &shared, &message, &tried) {
                     continue;
                 }
                 if missed.is_some() && !Denials::of(&message).is_empty() {

@@ -1,5 +1,6 @@
 //! Tests of the sessions of a deleted tenant that a recovery has brought back.
 
+use crate::delivery::node::Node;
 use crate::delivery::revived::{DeletedBelow, remove_retained};
 use crate::records::counters;
 use crate::testing::{Cluster, Fate, clean, persistent, publish, until};
@@ -18,6 +19,24 @@ fn recover(cluster: &Cluster, below: DeletedBelow) {
     let range = RangeId { id: 0, lineage: 1, epoch: 1 }.recovered(member.node.clock.wall(), 0, 1);
     *member.to_inboxes.id.lock() = Some(range);
     member.node.tenants.deleted.store(Arc::new(HashMap::from([(TenantId::default(), below)])));
+}
+
+/// Puts a generation into force on a node, whose shards have not disconnected anybody yet.
+fn learn(node: &Node, generation: u32) {
+    let generations = Arc::new(HashMap::from([(TenantId::default(), generation)]));
+    node.retain.set_generations(Arc::clone(&generations));
+    node.tenants.set_generations(&generations);
+}
+
+/// Gives a node's replica a deletion that only a refresh puts into force.
+fn learn_at_refresh(node: &Arc<Node>) {
+    let weak = Arc::downgrade(node);
+    node.check_access_with(|| false);
+    node.refresh_access_with(move || weak.upgrade().inspect(|node| learn(node, 1)).is_some());
+}
+
+async fn until_dropped(node: &Node, cause: &'static str) {
+    until("the message is dropped", || node.metrics.node().dropped.get(cause) == 1).await;
 }
 
 /// Connects a client with a persistent session, and returns whether it had one.
@@ -116,13 +135,13 @@ async fn a_retained_message_whose_commit_is_heard_after_a_deletion_reaches_no_se
     // The lock is held until the message is routed.
     drop(away.node.ordering.lock());
     for member in &cluster.members {
-        member.node.retain.set_generations(Arc::new(HashMap::from([(TenantId::default(), 1)])));
+        learn(&member.node, 1);
     }
     let mut later = cluster.connect(0, persistent(Version::V5, "later")).await;
     later.subscribe("a", QoS::AtLeastOnce).await;
     away.to_retained.release().await;
     assert!(publisher.answer().await.is_some());
-    publisher.publish(publish("a", "own", QoS::AtLeastOnce, 2)).await;
+    cluster.connect(1, clean(Version::V5, "new")).await.publish(publish("a", "own", QoS::AtLeastOnce, 1)).await;
     assert_eq!(later.payload().await, "own");
 }
 
@@ -131,16 +150,92 @@ async fn a_message_from_a_node_that_missed_a_deletion_reaches_no_client_of_the_l
     for filter in ["a", "$share/workers/a"] {
         let cluster = Cluster::start(2).await;
         let (stale, informed) = (&cluster.members[0].node, &cluster.members[1].node);
-        let generations = Arc::new(HashMap::from([(TenantId::default(), 1)]));
         let mut old = cluster.connect(0, clean(Version::V5, "old")).await;
-        informed.tenants.generations.store(Arc::clone(&generations));
+        learn(informed, 1);
         let mut later = cluster.connect(1, clean(Version::V5, "later")).await;
         later.subscribe(filter, QoS::AtLeastOnce).await;
         old.publish(publish("a", "stale", QoS::AtLeastOnce, 1)).await;
         until("the message is dropped", || informed.metrics.node().dropped.get(counters::TENANT_DISABLED) == 1).await;
-        stale.tenants.generations.store(generations);
+        learn(stale, 1);
         let mut new = cluster.connect(0, clean(Version::V5, "new")).await;
         new.publish(publish("a", "own", QoS::AtLeastOnce, 1)).await;
         assert_eq!(later.payload().await, "own");
     }
+}
+
+#[tokio::test]
+async fn a_message_of_the_later_tenant_reaches_no_client_of_the_deleted_one() {
+    // The subscriber's node has missed the deletion, or has not disconnected the subscriber yet.
+    for informed in [0..1, 0..2] {
+        let cluster = Cluster::start(2).await;
+        let mut old = cluster.connect(1, clean(Version::V5, "old")).await;
+        old.subscribe("a", QoS::AtLeastOnce).await;
+        for member in &cluster.members[informed] {
+            learn(&member.node, 1);
+        }
+        let mut new = cluster.connect(0, clean(Version::V5, "new")).await;
+        new.publish(publish("a", "secret", QoS::AtLeastOnce, 1)).await;
+        until_dropped(&cluster.members[1].node, counters::TENANT_DISABLED).await;
+    }
+}
+
+#[tokio::test]
+async fn a_message_reaches_no_queue_whose_route_follows_a_deletion_that_is_not_in_force_yet() {
+    let cluster = Cluster::start(2).await;
+    let mut old = cluster.connect(0, clean(Version::V5, "old")).await;
+    learn(&cluster.members[1].node, 1);
+    let mut later = cluster.connect(1, persistent(Version::V5, "later")).await;
+    later.subscribe("a", QoS::AtLeastOnce).await;
+    // This message needs a confirmation, so the next one waits for none.
+    old.publish(publish("b", "unheard", QoS::AtLeastOnce, 1)).await;
+    learn_at_refresh(&cluster.members[0].node);
+    old.send(Packet::Publish(publish("a", "stale", QoS::AtLeastOnce, 2))).await;
+    until("the deletion is in force", || cluster.members[0].node.tenants.default.generation() == 1).await;
+    cluster.connect(0, clean(Version::V5, "new")).await.publish(publish("a", "own", QoS::AtLeastOnce, 1)).await;
+    assert_eq!(later.payload().await, "own");
+}
+
+#[tokio::test]
+async fn the_route_store_decides_whether_a_generation_of_the_retained_message_store_has_ended_a_tenant() {
+    for is_deleted in [false, true] {
+        let cluster = Cluster::start(2).await;
+        let (node, tenant) = (&cluster.members[0].node, TenantId::default());
+        node.retain.set_generations(Arc::new(HashMap::from([(tenant.clone(), 1)])));
+        if is_deleted {
+            learn_at_refresh(node);
+        }
+        let proposed = node.retain_in(&tenant, 0, || Box::pin(std::future::ready(Ok(())))).await;
+        assert_eq!(proposed.await.is_err(), is_deleted);
+    }
+}
+
+#[tokio::test]
+async fn the_unacknowledged_job_of_a_deleted_tenant_reaches_no_worker_of_the_later_one() {
+    let cluster = Cluster::start(1).await;
+    let node = &cluster.members[0].node;
+    let mut old = cluster.connect(0, clean(Version::V5, "old")).await;
+    old.subscribe("$share/workers/jobs", QoS::AtLeastOnce).await;
+    let mut publisher = cluster.connect(0, clean(Version::V5, "publisher")).await;
+    publisher.publish(publish("jobs", "secret", QoS::AtLeastOnce, 1)).await;
+    node.shards_have_delivered().await;
+    learn(node, 1);
+    let mut later = cluster.connect(0, clean(Version::V5, "later")).await;
+    later.subscribe("$share/workers/jobs", QoS::AtLeastOnce).await;
+    node.recheck_access();
+    node.shards_have_delivered().await;
+    until("the old clients are gone", || node.directory.sessions().len() == 1).await;
+    cluster.connect(0, clean(Version::V5, "new")).await.publish(publish("jobs", "own", QoS::AtLeastOnce, 1)).await;
+    assert_eq!(later.payload().await, "own");
+}
+
+#[tokio::test]
+async fn clients_stay_in_touch_when_a_recovery_lowers_their_generation() {
+    let cluster = Cluster::start(2).await;
+    cluster.members.iter().for_each(|member| learn(&member.node, 1));
+    let mut publisher = cluster.connect(0, clean(Version::V5, "publisher")).await;
+    let mut subscriber = cluster.connect(1, clean(Version::V5, "subscriber")).await;
+    subscriber.subscribe("a", QoS::AtLeastOnce).await;
+    cluster.members.iter().for_each(|member| learn(&member.node, 0));
+    publisher.publish(publish("a", "own", QoS::AtLeastOnce, 1)).await;
+    assert_eq!(subscriber.payload().await, "own");
 }

@@ -85,6 +85,17 @@ impl Node {
         self.access_refresh.get().is_none_or(|refresh| refresh())
     }
 
+    /// Sets the function that returns whether all access changes in this node's replica are in force. It must be
+    /// cheap. Only the first call has an effect.
+    pub fn check_access_with(&self, is_in_force: impl Fn() -> bool + Send + Sync + 'static) {
+        drop(self.access_check.set(Box::new(is_in_force)));
+    }
+
+    /// Like [`Self::refresh_access`], but takes no lock if there is nothing to do.
+    pub(crate) fn refresh_access_if_behind(&self) -> bool {
+        self.access_check.get().is_none_or(|is_in_force| is_in_force()) || self.refresh_access()
+    }
+
     /// Records how many committed changes of users, rules, bans and tenants are in force on this node. Batches carry
     /// the number, so that their receiver notices if it is behind. It must be 0 while a node may run release 0.3.0.
     pub fn set_access_changes(&self, changes: u64) {

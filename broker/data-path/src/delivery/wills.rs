@@ -7,9 +7,10 @@
 use crate::delivery::commits::Commits;
 use crate::delivery::gate::{Entrance, Permit};
 use crate::delivery::node::Node;
-use crate::delivery::publish::{AtOnce, DiskFull, Publication, Reach};
+use crate::delivery::publish::{AtOnce, Publication, Reach, Refused};
 use crate::delivery::routing::Receivers;
 use crate::records::counters;
+use crate::tenants::Tenant;
 use base_types::{ClientKey, Message};
 use inbox_api::{InboxError, InboxFuture, InboxReceiver, Insert, InsertOutcome, Origin, PendingWill, SessionVersion};
 use retain_store::api::{RetainError, RetainFuture};
@@ -158,6 +159,17 @@ async fn publish_will(
     if !node.refresh_access() {
         return Err(InboxError::Unavailable { cause: "this node can't read the users and rules".to_owned() });
     }
+    // A will records no generation. It belongs to that of its permit if its session still exists.
+    if tenant.generation() > 0 {
+        let caught_up = node.inbox.linearize_range(node.inbox.number_of(inbox)).await;
+        caught_up.map_err(|error| InboxError::Unavailable { cause: error.to_string() })?;
+        if !node.inbox.has_due_will(inbox, version) {
+            return Ok(Outcome::NotDue);
+        }
+        if !node.routes_belong_to(&inbox.tenant, permit.generation()) {
+            return Err(InboxError::Unavailable { cause: Refused::TenantDeleted.to_string() });
+        }
+    }
     if !tenant.settings().enabled || node.is_revived(inbox, version.incarnation) {
         node.metrics.node().dropped.inc(counters::TENANT_DISABLED);
         return delete().await;
@@ -171,7 +183,7 @@ async fn publish_will(
         info!(client = %inbox.client, topic = ?will.message.topic.as_str(), "dropped the will of this client, because the client is no longer authorized to publish it");
         return delete().await;
     }
-    let will = Will { node, inbox, version, message, permit };
+    let will = Will { node, tenant: &tenant, inbox, version, message, permit };
     if node.other_nodes.is_in_cluster() {
         will.publish_in_cluster().await?;
     } else {
@@ -183,6 +195,7 @@ async fn publish_will(
 /// Will that is being published.
 struct Will<'a> {
     node: &'a Arc<Node>,
+    tenant: &'a Tenant,
     inbox: &'a ClientKey,
     version: SessionVersion,
     message: Arc<Message>,
@@ -260,11 +273,11 @@ impl Will<'_> {
     }
 
     fn publish(&self, reach: Reach<'_>, receivers: &mut Receivers) -> Result<Commits, InboxError> {
-        let will = Publication::in_order(&self.inbox.tenant, &self.message, self.version.into());
+        let will = Publication::in_order(self.tenant, &self.message, self.version.into());
         let publication = Publication { reach, origin: self.origin(), ..will };
         let published =
             self.node.publish(&self.permit, publication, receivers, &mut AtOnce(self.node)).map(|it| it.commits);
-        published.map_err(|DiskFull| InboxError::Unavailable { cause: "the disk is full".to_owned() })
+        published.map_err(|refused| InboxError::Unavailable { cause: refused.to_string() })
     }
 
     fn origin(&self) -> Origin {

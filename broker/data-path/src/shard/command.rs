@@ -195,7 +195,8 @@ impl Shard {
         if stored.is_empty() && live.is_empty() {
             return false;
         }
-        let passed = conn.rare().shares.pass_on(&self.node, live.iter());
+        let generation = conn.identity.generation();
+        let passed = conn.rare().shares.pass_on(&self.node, generation, live.iter());
         let lost = (live.len() - passed) as u64 + self.pass_on_confirmed(conn, stored);
         if lost > 0 {
             self.report_dropped(conn, counters::NOT_AUTHORIZED, lost);
@@ -215,7 +216,7 @@ impl Shard {
             conn.report.refusal = Some(Reason::CertificateRevoked);
             return Some(ReasonCode::NotAuthorized);
         }
-        if conn.is_open() && conn.identity.principal.is_some() && conn.identity.has_lost_tenant(&self.node.tenants) {
+        if conn.is_open() && conn.identity.principal.is_some() && conn.identity.has_lost_tenant() {
             conn.report.refusal = Some(Reason::TenantDisabled);
             return Some(ReasonCode::NotAuthorized);
         }

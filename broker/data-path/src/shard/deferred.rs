@@ -126,12 +126,14 @@ impl Shard {
     ) -> Commits {
         if self.has_moved(&deferred.owner, deferred.since, checked).await {
             self.count_dropped(counters::UNAVAILABLE, deferred.receivers);
-            let Deferred { tenant, message, source, path, .. } = deferred;
+            let Deferred { tenant, message, source, path, permit, .. } = deferred;
             let is_retained = message.retain && path.ordered;
-            let retained = is_retained.then(|| self.node.retain.retain(&tenant, message, source.connection));
+            let propose = || self.node.retain.retain(&tenant, message, source.connection);
+            let retained =
+                if is_retained { Some(self.node.retain_in(&tenant, permit.generation(), propose).await) } else { None };
             return retained.map(commits::Commit::Retained).into_iter().collect();
         }
-        let Deferred { owner: (client, _), tenant, message, source, mut postponed, known, path, permit, .. } = deferred;
+        let Deferred { owner: (client, _), message, source, mut postponed, known, path, permit, .. } = deferred;
         let at = self.moment();
         // The client may have connected again and published a newer message. Other nodes check this for their own
         // sessions.
@@ -142,6 +144,7 @@ impl Shard {
         if message.retain {
             lists.extend(receivers_of_newer(conn, &message.topic));
         }
+        let tenant = Arc::clone(&conn.borrow().identity.tenant);
         let publication = Publication {
             tenant: &tenant,
             message: &message,
@@ -167,16 +170,17 @@ impl Shard {
     /// may have the message, so it is only counted for them. Stores it as the retained one of its topic, but does not
     /// replace what was retained since the message came first.
     pub(super) async fn settle_repeated(&self, deferred: Deferred) -> Option<RetainFuture> {
-        let Deferred { owner: (client, _), inbound, tenant, message, source, path, receivers, .. } = deferred;
+        let Deferred { owner: (client, _), inbound, tenant, message, source, path, receivers, permit, .. } = deferred;
         let is_retained = message.retain && path.ordered;
         let id = inbound.filter(|_| is_retained || receivers > 0)?;
         let first = self.node.inbox.received_at(&client, id).await.ok().flatten();
         self.node.other_nodes.withhold_retry(first.unwrap_or_default(), receivers);
-        is_retained.then(|| match first {
+        let propose = || match first {
             Some(first) => self.node.retain.retain_repeated(&tenant, &message, first),
             // A node of release 0.1.0 has received the message first, and has not stored the time.
             None => self.node.retain.retain(&tenant, message, source.connection),
-        })
+        };
+        if is_retained { Some(self.node.retain_in(&tenant, permit.generation(), propose).await) } else { None }
     }
 
     /// Returns whether the publisher has connected to another node while its message waited here. Newer messages from

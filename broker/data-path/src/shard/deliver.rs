@@ -110,7 +110,9 @@ impl Shard {
         if let Some((tenant, group)) = target.group.as_deref()
             && conn.as_ref().is_none_or(|conn| !conn.borrow().session.is_connected())
         {
-            if !self.node.deliver_to_group(tenant, group, message, &[]) {
+            let generation =
+                conn.map_or_else(|| self.node.tenants.generation(tenant), |conn| conn.borrow().identity.generation());
+            if !self.node.deliver_to_group(tenant, generation, group, message, &[]) {
                 self.count_dropped(counters::SESSION_ENDED, 1);
             }
         } else if let Some(conn) = conn {
@@ -127,10 +129,14 @@ impl Shard {
         frames: &mut Frames,
     ) {
         let mut conn_ref = conn.borrow_mut();
+        if conn_ref.identity.is_of_deleted_tenant() {
+            return self.count_dropped(counters::TENANT_DISABLED, 1);
+        }
         if !conn_ref.identity.may_receive(&self.node.access, &message.topic) {
             // A member of a shared subscription may have lost its access since it was chosen.
-            let group = target.group.as_deref();
-            if !group.is_some_and(|(tenant, group)| self.node.deliver_to_group(tenant, group, message, &[])) {
+            let (group, generation) = (target.group.as_deref(), conn_ref.identity.generation());
+            if !group.is_some_and(|(tenant, group)| self.node.deliver_to_group(tenant, generation, group, message, &[]))
+            {
                 self.count_dropped(counters::NOT_AUTHORIZED, 1);
             }
             let (tenant, client) = (&conn_ref.identity.tenant.id, conn_ref.session.client_id());

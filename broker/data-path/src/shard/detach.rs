@@ -65,7 +65,11 @@ impl Shard {
         self.commit_sent_exactly(conn);
         self.remove_subscriptions(conn);
         if let Some(unfinished) = unfinished {
-            conn.rare().shares.leave(&self.node, &unfinished);
+            let generation = conn.identity.generation();
+            conn.rare().shares.leave(&self.node, generation, &unfinished);
+        }
+        if conn.identity.is_of_deleted_tenant() {
+            self.discard_withheld(conn.me);
         }
         let (me, node) = (conn.me, Arc::clone(&self.node));
         if conn.attachment.inbox.is_some() && matches!(will, WillFate::Defer { .. }) && node.other_nodes.is_in_cluster()

@@ -7,7 +7,7 @@ use crate::delivery::arrival::BridgeLogin;
 use crate::delivery::confirmation::{CLIENT_TIMEOUT, FRESH_WAIT};
 use crate::delivery::live::SessionRef;
 use crate::records::refusals::Reason;
-use crate::tenants::{Tenant, Tenants};
+use crate::tenants::Tenant;
 use base_types::{ClientId, ClientKey, QoS, SubscriptionFilter, TopicName, WallMs};
 use bytes::Bytes;
 use bytestring::ByteString;
@@ -32,8 +32,8 @@ pub(super) struct Identity {
     pub(super) tenant: Arc<Tenant>,
     /// Value of [`Tenant::reopenings`] at the login.
     reopenings: u32,
-    /// Value of [`Tenants::generation`] at the login.
-    pub(super) generation: u32,
+    /// Value of [`Tenant::generation`] at the login.
+    generation: u32,
     /// Verified user name; empty for an anonymous client. For a refused client, the name that it sent.
     pub(super) user: ByteString,
     /// User name in CONNECT, if it is not the verified one. It is only compared with bans, and gives no permissions.
@@ -100,10 +100,20 @@ impl Identity {
 
     /// Returns whether the client's tenant has been disabled or deleted since the login, even if it is enabled again.
     /// A node that was cut off can learn of a deletion and a reuse at once, so that only the generation changes.
-    pub(super) fn has_lost_tenant(&self, tenants: &Tenants) -> bool {
-        !self.tenant.settings().enabled
-            || self.tenant.reopenings() != self.reopenings
-            || tenants.generation(&self.tenant.id) > self.generation
+    pub(super) fn has_lost_tenant(&self) -> bool {
+        !self.tenant.settings().enabled || self.tenant.reopenings() != self.reopenings || self.is_of_deleted_tenant()
+    }
+
+    /// Returns whether the client's tenant has been deleted since the login.
+    #[inline]
+    pub(super) fn is_of_deleted_tenant(&self) -> bool {
+        self.tenant.generation() > self.generation
+    }
+
+    /// Returns the generation of the client's messages. It falls with that of the tenant if a deletion is lost.
+    #[inline]
+    pub(super) fn generation(&self) -> u32 {
+        self.generation.min(self.tenant.generation())
     }
 
     /// Returns the current permissions of the client. Compiles them again if a rule may have changed.
@@ -338,7 +348,7 @@ impl Shard {
             conn.turn.share = self.shares.of(&conn.identity.tenant);
             let settings = Arc::clone(&conn.identity.tenant.settings());
             conn.identity.reopenings = conn.identity.tenant.reopenings();
-            conn.identity.generation = self.node.tenants.generation(&tenant);
+            conn.identity.generation = conn.identity.tenant.generation();
             conn.session.use_settings(if conn.identity.bridge.is_some() { for_bridge(&settings) } else { settings });
             conn.input.set_max_packet_size(conn.session.settings().max_packet_size());
             conn.identity.user = user.map_or_else(ByteString::new, |user| user.as_bytestring().clone());

@@ -12,7 +12,7 @@ use crate::delivery::batch::BatchTarget;
 use crate::delivery::gate::{NotAdmitted, Pass, Permit};
 use crate::delivery::latest_connections::PublisherConnection;
 use crate::delivery::live::{SessionRef, Target};
-use crate::delivery::publish::{Courier, DiskFull, Publication, Reach};
+use crate::delivery::publish::{Courier, Publication, Reach, Refused};
 use crate::delivery::routing::{DeliveryPath, Receivers};
 use crate::delivery::streams::StreamRefusal;
 use crate::records::counters;
@@ -253,7 +253,7 @@ impl Shard {
         let bytes = message.cost();
         let is_traced = batch.conn.borrow().is_traced(&self.node.trace);
         let publication = Publication {
-            tenant: &batch.share.tenant.id,
+            tenant: &batch.share.tenant,
             message: &message,
             source: batch.source,
             waited,
@@ -267,7 +267,14 @@ impl Shard {
         let mut courier = ShardCourier { shard: self, conn: batch.conn, at: batch.at, source: batch.source, share };
         let dispatched = match self.node.publish(&permit, publication, &mut batch.receivers, &mut courier) {
             Ok(dispatched) => dispatched,
-            Err(DiskFull) => {
+            Err(Refused::TenantDeleted) => {
+                match op {
+                    Some(op) => batch.done.push((op, PublishOutcome::Failed(ReasonCode::ServerBusy))),
+                    None => self.count_dropped(counters::TENANT_DISABLED, 1),
+                }
+                return;
+            }
+            Err(Refused::DiskFull) => {
                 self.lacks_space_for(batch.conn, None);
                 batch.done.extend(op.map(|op| (op, PublishOutcome::DiskIsFull)));
                 return;
@@ -394,7 +401,7 @@ impl Courier for ShardCourier<'_> {
         if let Some(share) = self.share {
             share.handed_over.borrow_mut().count_for_nodes(nodes, message.payload.len());
         }
-        let generation = self.conn.borrow().identity.generation;
+        let generation = self.conn.borrow().identity.generation();
         self.shard.pack(tenant, generation, message, self.source, nodes);
     }
 

@@ -124,7 +124,7 @@ impl Shard {
     /// Returns a pass for messages of a client that arrived at `since`. Also requests the next confirmation.
     #[inline]
     pub(super) fn pass(&self, conn: &Conn, now: Instant, since: Instant) -> Pass {
-        self.node.pass(Entrance::Mqtt, &conn.identity.tenant, now, since)
+        self.node.pass(Entrance::Mqtt, &conn.identity.tenant, now, since).of_generation(conn.identity.generation())
     }
 
     /// Returns whether messages must wait although the gate is open: behind earlier ones, or because there was no
@@ -282,7 +282,7 @@ impl Shard {
     fn is_shut_out(&self, conn: &mut Conn) -> bool {
         self.find_ban(conn, None).is_some()
             || conn.has_revoked_certificate()
-            || conn.identity.has_lost_tenant(&self.node.tenants)
+            || conn.identity.has_lost_tenant()
             || !conn.identity.permissions(&self.node.access).may_connect()
     }
 

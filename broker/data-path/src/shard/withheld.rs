@@ -171,6 +171,16 @@ impl Shard {
         self.mailbox.set_withholds_much(self.withheld.is_high());
     }
 
+    /// Drops the withheld messages of a deleted tenant's client. Once it is gone, nothing tells whose they are.
+    pub(super) fn discard_withheld(&self, session: SessionRef) {
+        let Some(messages) = self.withheld.messages.borrow_mut().remove(&session) else { return };
+        self.count_dropped(counters::TENANT_DISABLED, messages.len() as u64);
+        for waiting in messages {
+            self.withheld.release(waiting.message);
+        }
+        self.mailbox.set_withholds_much(self.withheld.is_high());
+    }
+
     /// Waits until the current users, rules, bans and tenants apply to all clients of this shard.
     pub(super) async fn catch_up(self: &Rc<Self>) {
         let has_caught_up = self.withheld.has_caught_up.notified();

@@ -150,7 +150,7 @@ mod tests {
 
     #[test]
     fn the_clients_of_a_lost_node_are_expected_once_and_for_a_limited_time() {
-        let (tenant, now) = (Tenant::new(TenantId::default(), Arc::default(), 1), Instant::now());
+        let (tenant, now) = (Tenant::new(TenantId::default(), Arc::default(), 0, 1), Instant::now());
         for (node, connections) in [(1, 2), (2, 50)] {
             let mut figures = Figures::default();
             figures[Quota::Connections] = connections;

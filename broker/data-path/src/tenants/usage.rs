@@ -277,7 +277,7 @@ mod tests {
 
     #[test]
     fn a_local_replica_counts_only_while_no_leader_reports_its_range() {
-        let tenant = Tenant::new(TenantId::default(), Arc::default(), 1);
+        let tenant = Tenant::new(TenantId::default(), Arc::default(), 0, 1);
         let node = NodeRun { node: NodeId(1), incarnation: Incarnation(1) };
         let census = |reported: u64| {
             let mut leader = Figures { ranges: reported, ..Figures::default() };
@@ -293,7 +293,7 @@ mod tests {
 
     #[test]
     fn a_range_counts_once_while_its_old_and_its_new_leader_report_it() {
-        let tenant = Tenant::new(TenantId::default(), Arc::default(), 1);
+        let tenant = Tenant::new(TenantId::default(), Arc::default(), 0, 1);
         let counted = |(ranges, bytes): (u64, u64)| {
             let mut figures = Figures { ranges, ..Figures::default() };
             figures[Quota::SessionBytes] = bytes;

@@ -80,9 +80,14 @@ impl OtherNodes {
                 delivered.messages += 1;
                 let is_shared = matches!(batch_target, BatchTarget::Group(_));
                 delivered.wants_answer |= is_shared;
-                // The clients of this node belong to a later tenant with the same name (P13).
-                if generation < node.tenants.generation(&tenant) {
-                    node.metrics.node().dropped.inc(counters::TENANT_DISABLED);
+                // The clients of this node belong to an earlier or a later tenant with the same name (P13).
+                let present = node.tenants.generation(&tenant);
+                if generation != present {
+                    if is_shared && generation > present {
+                        put_varint(&mut delivered.answer, at);
+                    } else {
+                        node.metrics.node().dropped.inc(counters::TENANT_DISABLED);
+                    }
                     continue;
                 }
                 // The members of a shared subscription get its messages in any order.

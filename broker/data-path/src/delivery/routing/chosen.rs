@@ -14,11 +14,12 @@ impl Node {
         if !insert.has_members() {
             return self.inbox.insert(insert);
         }
+        let generation = self.tenants.generation(&insert.tenant);
         let (node, queued) = (Arc::clone(self), self.inbox.insert(insert.clone()));
         Box::pin(async move {
             let outcomes = queued.await?;
             let missed = outcomes.iter().filter(|outcome| **outcome == InsertOutcome::NoInbox).count();
-            if missed > 0 && Box::pin(node.replace_ended(&insert, missed)).await.is_err() {
+            if missed > 0 && Box::pin(node.replace_ended(&insert, generation, missed)).await.is_err() {
                 // The retry of a QoS 2 message or a will looks like a duplicate.
                 if insert.origin != Origin::None {
                     node.metrics.node().dropped.inc(counters::UNAVAILABLE);
@@ -30,7 +31,12 @@ impl Node {
     }
 
     /// Replaces the chosen members that are among the `missed` receivers whose session did not exist.
-    async fn replace_ended(self: &Arc<Self>, insert: &Insert, missed: usize) -> Result<(), InboxError> {
+    async fn replace_ended(
+        self: &Arc<Self>,
+        insert: &Insert,
+        generation: u32,
+        missed: usize,
+    ) -> Result<(), InboxError> {
         let Insert { tenant, message, receivers, .. } = insert;
         self.inbox.linearize().await.map_err(|_| InboxError::Unknown)?;
         let has_ended = |it: &&InboxReceiver| {
@@ -41,7 +47,7 @@ impl Node {
         let risks_duplicate = message.qos == QoS::ExactlyOnce && ended.len() > missed;
         let groups: Vec<GroupId> = ended.iter().flat_map(|it| it.groups.ids()).copied().collect();
         for group in groups {
-            if risks_duplicate || !self.choose_again(tenant, group, message).await? {
+            if risks_duplicate || !self.choose_again(tenant, generation, group, message).await? {
                 self.metrics.node().dropped.inc(counters::SESSION_ENDED);
             }
         }
@@ -52,12 +58,14 @@ impl Node {
     async fn choose_again(
         self: &Arc<Self>,
         tenant: &TenantId,
+        generation: u32,
         group: GroupId,
         message: &Arc<Message>,
     ) -> Result<bool, InboxError> {
         let Some(group) = self.find_group(tenant, group, message) else { return Ok(false) };
         for _ in 0..TRIES {
             let member = match self.pick_member(tenant, &group, message, &[]) {
+                _ if !self.routes_belong_to(tenant, generation) => break,
                 Some(Picked::Inbox(member)) => member,
                 other => return Ok(self.deliver_to_member(other, tenant, &group, message, &[])),
             };

@@ -177,15 +177,17 @@ impl Node {
     }
 
     /// Sends a message to another member of a shared subscription, because it could not be delivered to the member
-    /// chosen before. Nodes in `tried` are left out. Returns whether there was a member.
+    /// chosen before. Nodes in `tried` are left out. Returns whether there was a member in the message's `generation`.
     pub(crate) fn deliver_to_group(
         self: &Arc<Self>,
         tenant: &TenantId,
+        generation: u32,
         shared: &SharedFilter,
         message: &Arc<Message>,
         tried: &[NodeId],
     ) -> bool {
-        self.deliver_to_member(self.pick_member(tenant, shared, message, tried), tenant, shared, message, tried)
+        let picked = self.pick_member(tenant, shared, message, tried);
+        self.routes_belong_to(tenant, generation) && self.deliver_to_member(picked, tenant, shared, message, tried)
     }
 
     /// Like [`Self::deliver_to_group`], for a member that is already chosen.

@@ -29,24 +29,30 @@ impl Shares {
         self.0.push_back((Arc::downgrade(message), group));
     }
 
-    /// Gives messages to other members of their shared subscriptions. Returns how many found one.
-    pub(crate) fn pass_on<'a>(&self, node: &Arc<Node>, messages: impl Iterator<Item = &'a Arc<Message>>) -> usize {
+    /// Gives messages to other members of their shared subscriptions. Returns how many found one. `generation` is that
+    /// of the session.
+    pub(crate) fn pass_on<'a>(
+        &self,
+        node: &Arc<Node>,
+        generation: u32,
+        messages: impl Iterator<Item = &'a Arc<Message>>,
+    ) -> usize {
         let groups: BTreeMap<_, _> = self.0.iter().map(|(held, group)| (held.as_ptr(), group)).collect();
         let (now, mut passed) = (node.clock.wall(), 0);
         for message in messages.filter(|message| !message.is_expired(now)) {
             if let Some(group) = groups.get(&Arc::as_ptr(message)) {
-                passed += usize::from(node.deliver_to_group(&group.0, &group.1, message, &[]));
+                passed += usize::from(node.deliver_to_group(&group.0, generation, &group.1, message, &[]));
             }
         }
         passed
     }
 
     /// Passes on the undelivered messages of an ended session. Call it after its subscriptions are removed.
-    pub(crate) fn leave(&self, node: &Arc<Node>, left: &Unfinished) {
+    pub(crate) fn leave(&self, node: &Arc<Node>, generation: u32, left: &Unfinished) {
         // These were sent to the client once, so they don't count as lost if no other member gets them.
-        self.pass_on(node, left.unacknowledged.iter());
+        self.pass_on(node, generation, left.unacknowledged.iter());
         let waiting = left.waiting.iter().filter(|it| it.qos > QoS::AtMostOnce).map(|it| &it.message);
-        let lost = left.waiting.len() - self.pass_on(node, waiting);
+        let lost = left.waiting.len() - self.pass_on(node, generation, waiting);
         if lost > 0 {
             node.metrics.node().dropped.add(counters::SESSION_ENDED, lost as u64);
         }

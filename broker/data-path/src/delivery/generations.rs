@@ -1,0 +1,39 @@
+//! Keeps a message within the generation of its publisher, because a tenant's name can be reused (P13).
+//!
+//! A message takes its generation from its [permit](super::gate::Permit). A node routes it, or accepts it from another
+//! node, only while that is the present generation, and delivers nothing to a connection of an earlier one. See
+//! `docs/decisions/deleted-tenants.md`.
+
+use super::node::Node;
+use super::publish::Refused;
+use base_types::TenantId;
+use retain_store::api::{RetainError, RetainFuture};
+
+impl Node {
+    /// Returns whether the routes that were read before this call lead to no later tenant than that of `generation`.
+    /// The replica has each deletion that preceded these routes, but it may not be in force yet.
+    pub(crate) fn routes_belong_to(&self, tenant: &TenantId, generation: u32) -> bool {
+        // The default tenant can't be deleted.
+        let is_known = self.refresh_access_if_behind() || *tenant == self.tenants.default.id;
+        is_known && self.tenants.generation(tenant) <= generation
+    }
+
+    /// Calls `propose`, which passes a message of `generation` to the retained message store, unless its tenant is
+    /// deleted. The store labels the message with the latest generation that it knows. If that is a later one, only the
+    /// route store can tell whether the deletion has taken effect, or was interrupted or lost.
+    pub(crate) async fn retain_in(
+        &self,
+        tenant: &TenantId,
+        generation: u32,
+        propose: impl FnOnce() -> RetainFuture,
+    ) -> RetainFuture {
+        let is_live = self.retain.generation(tenant) <= generation
+            || self.confirm_routes().await.is_ok()
+                && self.routes_belong_to(tenant, generation)
+                && self.tenants.settings(tenant).enabled;
+        if is_live {
+            return propose();
+        }
+        Box::pin(std::future::ready(Err(RetainError::Unavailable { cause: Refused::TenantDeleted.to_string() })))
+    }
+}
