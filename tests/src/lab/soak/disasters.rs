@@ -153,6 +153,7 @@ fn recover_by_mistake(site: &mut Site<'_>) -> io::Result<()> {
         let node = streams::read_through_undone_recovery(site, |site| {
             if let Some((succession, node)) = succession.as_mut().zip(site.victim()) {
                 succession.publish_at(site, node)?;
+                succession.outpace_quorum(site, node)?;
                 succession.reuse_name(site)?;
             }
             site.insist(&["tenant", "delete", &tenant, "--yes"])?;
