@@ -4,6 +4,7 @@ use crate::delivery::batch::BatchTarget;
 use crate::delivery::live::Target;
 use crate::delivery::mailbox::{Authorize, ShardCommand};
 use crate::delivery::node::Node;
+use crate::delivery::routes::{OwnRoutes, run_own_routes};
 use crate::records::counters;
 use crate::testing::{Cluster, Device, Member, clean, publish, until};
 use base_types::{Message, QoS, SubscriptionOptions, TenantId, TopicName, WallMs};
@@ -16,6 +17,7 @@ use mqtt_session::Settings;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
+use tokio_util::sync::CancellationToken;
 
 /// Timing factor with which messages wait for a minute, so that only the test ends their wait.
 const PATIENT: u32 = 20;
@@ -143,6 +145,23 @@ async fn a_new_subscription_gets_retained_messages_only_with_confirmed_access() 
         heal(&cluster).await;
         assert_eq!(device.next_message().await.is_some(), is_allowed);
     }
+}
+
+#[tokio::test]
+async fn a_revoked_client_leaves_before_its_lost_routes_return() {
+    let (cluster, mut device) = start(PATIENT).await;
+    fall_behind(&cluster, REVOCATIONS[2]);
+    heal(&cluster).await;
+    let (_, lost) = OwnRoutes::new();
+    lost.notify_one();
+    let answer = tokio::select! {
+        () = run_own_routes(Arc::clone(&cluster.members[1].node), lost, CancellationToken::new()) => None,
+        answer = device.answer() => answer,
+    };
+    assert!(
+        matches!(&answer, Some(Packet::Disconnect(it)) if it.reason_code == ReasonCode::NotAuthorized),
+        "{answer:?}"
+    );
 }
 
 #[tokio::test]

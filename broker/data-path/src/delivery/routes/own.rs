@@ -141,10 +141,18 @@ pub async fn run_own_routes(node: Arc<Node>, lost: Arc<Notify>, stop: Cancellati
             () = stop.cancelled() => return,
             () = lost.notified() => {}
         }
-        let filters = node.live_read().filters();
-        if filters.is_empty() {
+        if node.live_read().filters().is_empty() {
             continue;
         }
+        // Revoked subscribers must leave before their routes return. After an undone recovery, a batch can't show that
+        // this node is behind, because the access changes of two histories aren't comparable (P8).
+        if !(node.dist.catch_up().await && node.refresh_access()) {
+            lost.notify_one();
+            node.shards.iter().for_each(|shard| shard.send(ShardCommand::Missed));
+            tokio::time::sleep(RETRY_AFTER).await;
+            continue;
+        }
+        let filters = node.live_read().filters();
         info!(
             routes = filters.len(),
             "the subscription routes that lead to this node may be lost, because other nodes considered this node dead, or because it lagged behind and loaded a Raft snapshot. This node adds the routes again, and disconnects subscribers that may have missed messages, so that they connect again"
