@@ -179,10 +179,17 @@ impl Node {
         let count = self.find_receivers(&publication, receivers);
         // Clients and other nodes compare the generation themselves, but queues and streams don't. The rest of a
         // message can't be repeated, so it is refused only after a known deletion.
-        let is_foreign = !receivers.inboxes.is_empty() && !self.routes_belong_to(tenant, generation);
-        if publication.tenant.generation() > generation || is_foreign && !matches!(reach, Reach::Rest(_)) {
+        let is_doubtful = !receivers.inboxes.is_empty()
+            && !self.routes_belong_to(tenant, generation)
+            && !matches!(reach, Reach::Rest(_) | Reach::Others);
+        let is_retried = message.qos > QoS::AtMostOnce || publication.origin != Origin::None;
+        if publication.tenant.generation() > generation || is_doubtful && is_retried {
             receivers.postponed = Postponed::default();
             return Err(Refused::TenantDeleted);
+        }
+        if is_doubtful {
+            self.metrics.node().dropped.inc(counters::UNAVAILABLE);
+            receivers.inboxes.clear();
         }
         if publication.is_traced {
             self.trace_receivers(tenant, message, receivers, count);

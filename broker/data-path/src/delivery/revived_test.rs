@@ -4,10 +4,13 @@ use crate::delivery::node::Node;
 use crate::delivery::revived::{DeletedBelow, remove_retained};
 use crate::records::counters;
 use crate::testing::{Cluster, Fate, clean, persistent, publish, until};
+use async_trait::async_trait;
 use base_kv_api::RangeId;
 use base_types::{QoS, TenantId, TopicName};
 use bytes::Bytes;
+use mqtt_auth::{Access, AccessConfig, Answer, ConnectInfo, Grant, Provider};
 use mqtt_codec::{Connect, Packet, Publish, Version, Will};
+use retain_store::RetainConfig;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -238,4 +241,39 @@ async fn clients_stay_in_touch_when_a_recovery_lowers_their_generation() {
     cluster.members.iter().for_each(|member| learn(&member.node, 0));
     publisher.publish(publish("a", "own", QoS::AtLeastOnce, 1)).await;
     assert_eq!(subscriber.payload().await, "own");
+}
+
+/// Provider that puts all clients into a tenant that can be deleted.
+struct Acme;
+
+#[async_trait]
+impl Provider for Acme {
+    async fn login(&self, _: &ConnectInfo) -> Answer {
+        Answer::Accept(Grant { tenant: TenantId::new("acme").unwrap(), ..Grant::default() })
+    }
+}
+
+#[tokio::test]
+async fn connected_clients_get_messages_and_jobs_while_their_node_cannot_read_the_tenants() {
+    let access = Access::open(AccessConfig::default()).unwrap().with_providers([Arc::new(Acme) as _]);
+    let cluster = Cluster::start_with(1, RetainConfig::default(), access).await;
+    let node = &cluster.members[0].node;
+    let mut leaving = cluster.connect(0, clean(Version::V5, "leaving")).await;
+    leaving.subscribe("$share/workers/jobs", QoS::AtLeastOnce).await;
+    let mut publisher = cluster.connect(0, clean(Version::V5, "publisher")).await;
+    publisher.publish(publish("jobs", "job", QoS::AtLeastOnce, 1)).await;
+    node.shards_have_delivered().await;
+    let mut staying = cluster.connect(0, clean(Version::V5, "staying")).await;
+    staying.subscribe("$share/workers/jobs", QoS::AtLeastOnce).await;
+    staying.subscribe("a", QoS::AtMostOnce).await;
+    let mut stored = cluster.connect(0, persistent(Version::V5, "stored")).await;
+    stored.subscribe("a", QoS::AtLeastOnce).await;
+
+    node.check_access_with(|| false);
+    node.refresh_access_with(|| false);
+    publisher.send(Packet::Publish(publish("a", "reading", QoS::AtMostOnce, 0))).await;
+    assert_eq!(staying.payload().await, "reading");
+    until_dropped(node, counters::UNAVAILABLE).await;
+    drop(leaving);
+    assert_eq!(staying.payload().await, "job");
 }

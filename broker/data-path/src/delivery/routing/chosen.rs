@@ -65,7 +65,7 @@ impl Node {
         let Some(group) = self.find_group(tenant, group, message) else { return Ok(false) };
         for _ in 0..TRIES {
             let member = match self.pick_member(tenant, &group, message, &[]) {
-                _ if !self.routes_belong_to(tenant, generation) => break,
+                _ if !self.routes_belong_to(tenant, generation) => return Err(InboxError::Unknown),
                 Some(Picked::Inbox(member)) => member,
                 other => return Ok(self.deliver_to_member(other, tenant, &group, message, &[])),
             };
