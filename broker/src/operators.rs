@@ -36,7 +36,7 @@ use crate::services::editor::Editor;
 use crate::services::errors::refused;
 use crate::services::peers::{Answer, call};
 use crate::services::tokens::{OwnToken, Tokens};
-use crate::services::{self, Services, acl};
+use crate::services::{self, Services, acl, recheck};
 use async_trait::async_trait;
 use base_cluster::MemberState;
 use base_kv::Host;
@@ -323,6 +323,7 @@ impl Nodes {
 
             ApplyChange { pending } =>
                 self.metadata.apply_change(pending.map(|(number, node)| Version { number, node: NodeId(node) })).await,
+            IsTokenRemoved { name, version, seen_at } => recheck::is_removed(self.metadata.view(), &name, version, seen_at),
             Bans => bans.list(tenant),
             AllBans => bans.list_all(),
             AddBan(ban) => services::bans::add(editor, tenant, ban).await?,
@@ -405,6 +406,11 @@ impl management::Cluster for Nodes {
 
     async fn confirm_token(&self, caller: &Caller) -> Result<(), AskError> {
         Editor::new(&self.metadata.store, None, self.services.tokens.author(caller)).confirm_token().await
+    }
+
+    async fn recheck_token(&self, caller: &Caller) -> Result<(), AskError> {
+        let (author, membership) = (self.services.tokens.author(caller), self.membership.as_deref());
+        recheck::token(&self.metadata.store, author, |question| recheck::ask_peers(membership, question)).await
     }
 
     async fn back_up(&self, options: BackupOptions) -> Result<mpsc::Receiver<io::Result<Bytes>>, AskError> {

@@ -18,6 +18,7 @@ mod outlets;
 pub(crate) mod peers;
 mod rebalance;
 pub(crate) mod receivers;
+pub(crate) mod recheck;
 mod stalls;
 pub(crate) mod standby;
 pub(crate) mod streams;

@@ -6,6 +6,7 @@
 use crate::{Management, Problem};
 use axum::body::{Body, Bytes};
 use axum::extract::{ConnectInfo, FromRequest, FromRequestParts, Request, State};
+use axum::http::HeaderMap;
 use axum::http::request::Parts;
 use axum::middleware::Next;
 use axum::response::Response;
@@ -21,7 +22,7 @@ pub(crate) struct Viewer(
 /// A caller of the HTTP API with the role `administer`, who may also create and remove tokens for the API.
 pub(crate) struct Administrator(pub(crate) Caller);
 
-fn address(parts: &Parts) -> Result<SocketAddr, Problem> {
+pub(crate) fn address(parts: &Parts) -> Result<SocketAddr, Problem> {
     let address = parts.extensions.get::<ConnectInfo<SocketAddr>>().map(|info| info.0);
     address.ok_or_else(|| Problem::Unavailable("the server does not know the address of the caller".to_owned()))
 }
@@ -66,18 +67,37 @@ pub(crate) fn in_tenant(
     Ok((caller, management))
 }
 
-/// Confirms the caller's token with a quorum before the handler runs, unless the request only reads. A cut-off node
-/// accepts removed tokens, and a write may outlast the partition. The handler checks the caller again, and so refuses
-/// the token of a tenant that turns out to be disabled.
+/// Checks the caller's token again before a response is sent. Call it after reading all data of the response: a node
+/// that has missed the removal of a token can still get newer data from other nodes and stores.
+pub(crate) async fn recheck_reader(
+    management: &Management,
+    peer: SocketAddr,
+    headers: &HeaderMap,
+) -> Result<(), Problem> {
+    if management.gate.depends_on_stored_tokens(headers) {
+        let caller = management.gate.open_for_tenants(Role::View, peer, headers)?;
+        management.cluster.recheck_token(&caller).await?;
+    }
+    Ok(())
+}
+
+/// Confirms the caller's token with a quorum before the handler of a write runs. A cut-off node accepts removed tokens,
+/// and a write may outlast the partition. The handler checks the caller again, and so refuses the token of a tenant
+/// that turns out to be disabled.
+///
+/// A read passes [`recheck_reader`] after its handler instead. A handler that streams its response must therefore take
+/// its snapshots before it returns.
 pub(crate) async fn confirm_token(
     State((management, needs)): State<(Arc<Management>, Role)>,
     request: Request,
     next: Next,
 ) -> Result<Response, Problem> {
-    if request.method().is_safe() {
-        return Ok(next.run(request).await);
-    }
     let (parts, body) = request.into_parts();
+    if parts.method.is_safe() {
+        let (peer, headers) = (address(&parts)?, parts.headers.clone());
+        let response = next.run(Request::from_parts(parts, body)).await;
+        return recheck_reader(&management, peer, &headers).await.map(|()| response);
+    }
     let caller = management.gate.open_for_tenants(needs, address(&parts)?, &parts.headers)?;
     // The confirmation would be outdated if the body could arrive after it.
     let body = Bytes::from_request(Request::from_parts(parts.clone(), body), &()).await;

@@ -138,6 +138,8 @@ fn routes() -> RouteList {
 
 #[cfg(test)]
 mod api_test;
+#[cfg(test)]
+mod recheck_test;
 
 #[cfg(test)]
 mod tests {

@@ -335,6 +335,15 @@ questions! {
         /// Number and node of the change if it is pending; `None` if it is committed.
         pending: Option<(u64, u64)>,
     } -> ();
+    /// Asks whether a token for the whole cluster has been removed or replaced. Nodes of release 0.3.0 refuse it.
+    IsTokenRemoved {
+        /// Name of the token.
+        name: String,
+        /// Number and node of the change that created the token.
+        version: (u64, u64),
+        /// Lineage, epoch and number of changes of a replica that has the token; `None` if the token is pending.
+        seen_at: Option<(u64, u64, u64)>,
+    } -> bool;
     /// Requests the list of bans.
     Bans -> Vec<Ban>;
     /// Requests the bans of all tenants.

@@ -132,6 +132,15 @@ pub trait Cluster: Send + Sync + 'static {
     /// Returns an error when the token is removed, or when there is no quorum.
     async fn confirm_token(&self, caller: &Caller) -> Result<(), AskError>;
 
+    /// Like [`Self::confirm_token`], but without a quorum it may accept a token for the whole cluster, unless a
+    /// reachable node knows of its removal. Operators need such tokens to diagnose the cluster.
+    ///
+    /// # Errors
+    /// Returns an error when the token is removed, or when the token of a tenant can't be confirmed.
+    async fn recheck_token(&self, caller: &Caller) -> Result<(), AskError> {
+        self.confirm_token(caller).await
+    }
+
     /// Begins a backup of the cluster on this node. Returns the parts of the file as they are read. After an error, the
     /// backup is not complete.
     ///
@@ -191,6 +200,10 @@ impl Cluster for OfTenant {
 
     async fn confirm_token(&self, caller: &Caller) -> Result<(), AskError> {
         self.cluster.confirm_token(caller).await
+    }
+
+    async fn recheck_token(&self, caller: &Caller) -> Result<(), AskError> {
+        self.cluster.recheck_token(caller).await
     }
 }
 

@@ -32,7 +32,7 @@ mod topics;
 mod trace;
 mod users;
 
-use crate::access::{enter, open};
+use crate::access::{address as peer_of, enter, open, recheck_reader};
 use crate::ask;
 use crate::findings::{Grade, Verdict, serves, verdict};
 use crate::model::{Health, Missing};
@@ -88,17 +88,22 @@ pub(crate) fn router(management: Arc<Management>, api: Router) -> Router {
         .route("/ui/", any(absent))
         .route("/ui/{*path}", any(absent))
         .layer(Extension(ApiRouter(api)))
-        .layer(from_fn_with_state(Arc::clone(&management), frame_problems))
-        .layer(from_fn(tenant::keep))
-        .layer(from_fn(relative::links))
-        .layer(map_response(forbid_frames))
-        .with_state(Arc::clone(&management));
+        .layer(from_fn_with_state(Arc::clone(&management), frame_problems));
+    let finish = |pages: Router<Arc<Management>>| -> Router {
+        pages
+            .layer(from_fn(tenant::keep))
+            .layer(from_fn(relative::links))
+            .layer(map_response(forbid_frames))
+            .with_state(Arc::clone(&management))
+    };
+    // Browsers share the renders of an open page, so `live` rechecks the token of each browser itself.
+    let shared = finish(pages.clone());
+    let pages = finish(pages.layer(from_fn_with_state(Arc::clone(&management), recheck_visitor)));
     let asset = |kind: &'static str, text: &'static str| {
         get(move || std::future::ready(([(header::CONTENT_TYPE, kind), (header::CACHE_CONTROL, "no-cache")], text)))
     };
     pages
-        .clone()
-        .route("/ui/live", live::route(pages, management))
+        .route("/ui/live", live::route(shared, management))
         .route("/ui/style.css", asset("text/css; charset=utf-8", include_str!("../assets/style.css")))
         .route("/ui/live.js", asset("text/javascript; charset=utf-8", include_str!("../assets/live.js")))
         .route("/ui/subscribe.js", asset("text/javascript; charset=utf-8", include_str!("../assets/subscribe.js")))
@@ -321,6 +326,24 @@ async fn frame_problems(State(management): State<Arc<Management>>, request: Requ
         return (response.status(), show(&ProblemPage { frame, problem })).into_response();
     }
     response
+}
+
+/// Withholds a page unless its caller passes [`recheck_reader`]. The login page and the redirect after a form show no
+/// data.
+async fn recheck_visitor(State(management): State<Arc<Management>>, request: Request, next: Next) -> Response {
+    let (parts, body) = request.into_parts();
+    let response = next.run(Request::from_parts(parts.clone(), body)).await;
+    if parts.uri.path() == "/ui/login" || !parts.method.is_safe() && response.status().is_redirection() {
+        return response;
+    }
+    let rechecked = match peer_of(&parts) {
+        Ok(peer) => recheck_reader(&management, peer, &parts.headers).await,
+        Err(problem) => Err(problem),
+    };
+    match rechecked {
+        Ok(()) => response,
+        Err(problem) => kept_out(problem, &parts).into_response(),
+    }
 }
 
 /// Returns the failure for a caller who is not let in.

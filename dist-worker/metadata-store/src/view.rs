@@ -7,7 +7,7 @@
 
 use crate::tables::{self, Tables};
 use crate::txn::Txn;
-use crate::{Feed, Head, Key, Row, Scope, Table, Touched};
+use crate::{Feed, Head, Key, Row, Scope, Table, Touched, Version};
 use base_kv_api::{KvError, KvRead, Layer, Overlay, RangeClient, Visit, Writes};
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
@@ -143,6 +143,36 @@ impl View {
     #[must_use]
     pub fn cached_row(&self, key: &Key) -> Option<Row> {
         self.cache.read().get(key).cloned()
+    }
+
+    /// Returns the lineage, the epoch and [`Head::changes`] of the replica, if it has this version of a row.
+    #[must_use]
+    pub fn seen_at(&self, key: &Key, version: Version) -> Option<(u64, u64, u64)> {
+        let found = self.read_committed(|tables| {
+            let has_row = tables.get(key)?.is_some_and(|row| row.version == version);
+            Ok(has_row.then_some(self.moment(tables)?))
+        });
+        found.ok().flatten()
+    }
+
+    /// Returns whether the replica proves that this version of a row is gone, which it can't if it may not have got the
+    /// row yet. `seen_at` is the result of [`Self::seen_at`] on another node.
+    #[must_use]
+    pub fn has_removed(&self, key: &Key, version: Version, seen_at: Option<(u64, u64, u64)>) -> bool {
+        let found = self.read_committed(|tables| {
+            let now = self.moment(tables)?;
+            let is_later = match seen_at {
+                Some(seen_at) => now.0 == seen_at.0 && now > seen_at,
+                None => tables.has_decided(version)?,
+            };
+            Ok(is_later && tables.get(key)?.is_none_or(|row| row.version != version))
+        });
+        found.unwrap_or(false)
+    }
+
+    fn moment(&self, tables: Tables<'_>) -> Result<(u64, u64, u64), KvError> {
+        let (lineage, epoch) = self.range.lineage().map_or((0, 0), |range| (range.lineage, range.epoch));
+        Ok((lineage, epoch, tables.head()?.map_or(0, |head| head.changes)))
     }
 
     /// Calls `watcher` with all rows of a table as soon as they are known, even if there are none, and later with each

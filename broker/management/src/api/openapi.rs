@@ -255,12 +255,11 @@ impl Route {
         Self { handler: self.handler.route_layer(from_fn(check)), ..self }
     }
 
-    /// Lets requests pass [`confirm_token`], unless the route works [without quorum](Self::without_quorum).
+    /// Lets requests pass [`confirm_token`], unless the route is public or works
+    /// [without quorum](Self::without_quorum).
     fn guarded(self, management: &Arc<Management>) -> Self {
-        if !self.confirms_token {
-            return self;
-        }
-        let state = (Arc::clone(management), self.needs.unwrap_or(Role::Administer));
+        let Some(needs) = self.needs.filter(|_| self.confirms_token) else { return self };
+        let state = (Arc::clone(management), needs);
         Self { handler: self.handler.route_layer(from_fn_with_state(state, confirm_token)), ..self }
     }
 

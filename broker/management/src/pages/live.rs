@@ -1,7 +1,8 @@
 //! Keeps an open page of the dashboard up to date: sends the browser the sections of the page that have changed.
 
 use super::renders::{Page, Renders, Sections};
-use crate::Management;
+use crate::access::recheck_reader;
+use crate::{Management, Problem};
 use axum::Router;
 use axum::extract::{ConnectInfo, Query};
 use axum::http::{HeaderMap, StatusCode};
@@ -101,7 +102,14 @@ impl Follower {
         }
         let (period, sections) = self.page.look(self.peer, &self.headers).await;
         self.period = period;
-        self.queue(&sections?);
+        let sections = sections?;
+        let rechecked = recheck_reader(&self.management, self.peer, &self.headers).await;
+        match rechecked {
+            Ok(()) => self.queue(&sections),
+            // The browser gets the changes once a quorum confirms its token.
+            Err(Problem::Unavailable(_)) => {}
+            Err(_) => return None,
+        }
         Some(())
     }
 

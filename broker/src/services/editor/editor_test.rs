@@ -3,6 +3,7 @@
 use super::*;
 use crate::services::deleted_data;
 use crate::services::deletions::Deletions;
+use crate::services::recheck;
 use crate::services::tenants::{begin_deletion, confirm_deletion, finish_deletion};
 use base_kv_api::testing::MemGroup;
 use base_kv_api::{ApplyCx, Coproc, KvError, KvRead, KvSpace};
@@ -143,6 +144,63 @@ async fn only_a_node_with_a_quorum_says_that_there_is_nothing_to_remove() {
         assert_eq!(editor.remove("test", |draft| draft.remove(&late)).await, Ok(existed));
     }
     assert_eq!(editor.doubt_absence(absent.clone()), absent);
+}
+
+/// Commits a token on both nodes, cuts one off again, and returns the token's author.
+async fn holder(nodes: &Partition, token: &Key) -> Author {
+    nodes.commit(|draft| draft.put(token.clone(), "{}".to_owned(), None)).await;
+    assert!(nodes.heal().await.is_empty());
+    let version = nodes.cut_off.view().cached_row(token).unwrap().version;
+    nodes.group.hold(1);
+    nodes.commit(|draft| draft.put(key(Table::Tokens, "other"), "{}".to_owned(), None)).await;
+    let tenant = Some(token.tenant.clone()).filter(|tenant| *tenant != TenantId::default());
+    Author { token: Some((token.clone(), version)), tenant, ..Author::default() }
+}
+
+/// Rechecks a token on the cut-off node, which can still ask the other node if `reaches_peer`.
+async fn recheck_at_cut_off(nodes: &Partition, author: &Author, reaches_peer: bool) -> Result<(), AskError> {
+    let ask_peers = |it: ask::IsTokenRemoved| {
+        std::future::ready(reaches_peer && recheck::is_removed(nodes.leader.view(), &it.name, it.version, it.seen_at))
+    };
+    recheck::token(&nodes.cut_off, author.clone(), ask_peers).await
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_token_of_a_tenant_passes_a_recheck_only_with_a_quorum() {
+    let (nodes, token) = (Partition::new().await, key(Table::Tokens, "portal"));
+    let author = holder(&nodes, &token).await;
+    assert!(matches!(recheck_at_cut_off(&nodes, &author, true).await, Err(AskError::Failed(_))));
+    nodes.group.release(1);
+    assert_eq!(recheck_at_cut_off(&nodes, &author, false).await, Ok(()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_cluster_token_passes_a_recheck_without_quorum_unless_a_reachable_node_knows_of_its_removal() {
+    let (nodes, token) = (Partition::new().await, Key::new(Table::Tokens, &TenantId::default(), "operator"));
+    let author = holder(&nodes, &token).await;
+    let start = tokio::time::Instant::now();
+    assert_eq!(recheck_at_cut_off(&nodes, &author, true).await, Ok(()));
+    assert!(start.elapsed() < Duration::from_secs(1));
+
+    nodes.commit(|draft| _ = draft.remove(&token)).await;
+    let is_refused =
+        |result: Result<(), AskError>| matches!(result, Err(AskError::Status(StatusCode::UNAUTHORIZED, _)));
+    assert!(is_refused(recheck_at_cut_off(&nodes, &author, true).await));
+    assert_eq!(recheck_at_cut_off(&nodes, &author, false).await, Ok(()));
+    nodes.group.release(1);
+    assert!(is_refused(recheck_at_cut_off(&nodes, &author, false).await));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_node_that_has_not_got_a_token_yet_does_not_report_its_removal() {
+    let (nodes, token) = (Partition::new().await, key(Table::Tokens, "new"));
+    nodes.commit(|draft| draft.put(token.clone(), "{}".to_owned(), None)).await;
+    let version = nodes.leader.view().cached_row(&token).unwrap().version;
+    for seen_at in [Some(nodes.leader.view().seen_at(&token, version).unwrap()), None] {
+        assert!(!nodes.cut_off.view().has_removed(&token, version, seen_at));
+    }
+    nodes.commit(|draft| _ = draft.remove(&token)).await;
+    assert!(nodes.leader.view().has_removed(&token, version, None));
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,0 +1,122 @@
+//! Tests that a node which has missed the removal of a token sends no newer data to its holder.
+
+use super::{Management, router};
+use crate::model::{BackupOptions, Health, Member, NodeFigures};
+use crate::{AskError, Cluster, NodeName, Question};
+use async_trait::async_trait;
+use axum::body::{Body, Bytes, to_bytes};
+use axum::extract::ConnectInfo;
+use axum::http::{Request, StatusCode};
+use serde_json::{Value, json};
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use telemetry::{Caller, Gate, Holder, Role, Tokens};
+use tokio::sync::mpsc;
+use tower::ServiceExt;
+
+/// Text in the data of the cluster.
+const DATA: &str = "newer-data";
+
+/// Node that accepts the token of a request. Once it has read data, a recheck has the result `verdict`.
+struct Stale {
+    verdict: Result<(), AskError>,
+    has_read: AtomicBool,
+}
+
+#[async_trait]
+impl Cluster for Stale {
+    fn nodes(&self) -> Vec<NodeName> {
+        vec![NodeName { id: "1".into(), name: "one".into(), address: "10.0.0.1:8899".into() }]
+    }
+
+    async fn ask(&self, node: &NodeName, question: Question) -> Result<Value, AskError> {
+        self.has_read.store(true, Relaxed);
+        let address = node.address.clone();
+        match question {
+            Question::Health => {
+                let member = Member { id: "1".into(), address, state: "alive".into(), ..Member::default() };
+                Ok(json!(Health { name: DATA.into(), nodes: vec![member], tolerates: Some(0), ..Health::default() }))
+            }
+            Question::HasTenants => Ok(json!(false)),
+            Question::CurrentFigures => Ok(json!(NodeFigures { address, ..NodeFigures::default() })),
+            _ => Err(AskError::Refused(DATA.into())),
+        }
+    }
+
+    async fn confirm_token(&self, _: &Caller) -> Result<(), AskError> {
+        Ok(())
+    }
+
+    async fn recheck_token(&self, _: &Caller) -> Result<(), AskError> {
+        if self.has_read.load(Relaxed) { self.verdict.clone() } else { Ok(()) }
+    }
+
+    async fn back_up(&self, _: BackupOptions) -> Result<mpsc::Receiver<io::Result<Bytes>>, AskError> {
+        self.has_read.store(true, Relaxed);
+        let (sender, parts) = mpsc::channel(1);
+        sender.try_send(Ok(Bytes::from(DATA))).unwrap();
+        Ok(parts)
+    }
+}
+
+impl Tokens for Stale {
+    fn find(&self, _: &[u8]) -> Option<Holder> {
+        Some(Holder { version: Some((1, 1)), ..Holder::of_cluster("stored", Role::Administer) })
+    }
+}
+
+fn removed() -> Result<(), AskError> {
+    Err(AskError::Status(StatusCode::UNAUTHORIZED, "removed".into()))
+}
+
+fn unconfirmed() -> Result<(), AskError> {
+    Err(AskError::Failed("no quorum".into()))
+}
+
+/// Sends a request such as `GET /stores`, and returns the status and the body of the response.
+async fn send(request: &str, verdict: Result<(), AskError>) -> (u16, String) {
+    let (node, gate) = (Arc::new(Stale { verdict, has_read: AtomicBool::new(false) }), Arc::new(Gate::default()));
+    gate.accept(Arc::<Stale>::clone(&node));
+    let (method, path) = request.split_once(' ').unwrap();
+    let request = Request::builder().method(method).uri(path).header("authorization", "Bearer stored");
+    let request = request.header("client_id", "c").extension(ConnectInfo(SocketAddr::from(([10, 0, 0, 9], 5000))));
+    let api = router(Arc::new(Management::new(node, gate)));
+    let response = api.oneshot(request.body(Body::empty()).unwrap()).await.unwrap();
+    let status = response.status().as_u16();
+    (status, String::from_utf8_lossy(&to_bytes(response.into_body(), 1 << 22).await.unwrap()).into_owned())
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_response_is_withheld_unless_its_token_is_still_valid_after_the_data_was_read() {
+    for request in [
+        "GET /api/v1/alarms",
+        "GET /ui/api/v1/alarms",
+        "GET /api/v1/backup",
+        "GET /session",
+        "GET /ui/cluster",
+        "GET /ui/nothing",
+        "POST /ui/cluster",
+    ] {
+        for (verdict, wanted) in [(removed(), 401), (unconfirmed(), 503)] {
+            let (status, body) = send(request, verdict).await;
+            assert_eq!((status, body.contains(DATA)), (wanted, false), "{request}: {body}");
+        }
+    }
+    assert_eq!(send("GET /api/v1/backup", Ok(())).await, (200, DATA.to_owned()));
+    assert_eq!(send("GET /ui/cluster", Ok(())).await.0, 200);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_open_page_gets_updates_only_while_its_token_passes_the_recheck() {
+    let request = "GET /ui/live?page=/ui/cluster";
+    assert!(send(request, Ok(())).await.1.contains("data:"));
+    assert_eq!(send(request, unconfirmed()).await, (200, String::new()));
+    assert_eq!(send(request, removed()).await, (204, String::new()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_public_route_does_not_depend_on_the_token() {
+    assert_eq!(send("GET /stores", unconfirmed()).await, send("GET /stores", Ok(())).await);
+}
