@@ -324,6 +324,7 @@ async fn kill(Acting(caller, management, headers): Acting) -> Result<(), Problem
         let why = "server_redirect must be no; to move clients to another node, use `hermod drain`";
         return Err(Problem::Wrong(why.to_owned()));
     }
+    management.cluster.recheck_token(&caller).await?;
     if find(&headers, "client_id")?.is_some_and(|client| !client.is_empty()) {
         let Some(view) = find_of_user(&management, &headers).await? else { return Ok(()) };
         let killed = management.change_clients(&caller, Change::Disconnect, vec![view.client.client_id]).await;

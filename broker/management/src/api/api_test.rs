@@ -72,6 +72,10 @@ impl Cluster for Echo {
     async fn confirm_token(&self, caller: &Caller) -> Result<(), AskError> {
         if caller.name == REMOVED { Err(AskError::Status(StatusCode::UNAUTHORIZED, REMOVED.into())) } else { Ok(()) }
     }
+
+    async fn recheck_token(&self, _: &Caller) -> Result<(), AskError> {
+        Ok(())
+    }
 }
 
 struct Viewers;

@@ -19,7 +19,8 @@ use tower::ServiceExt;
 /// Text in the data of the cluster.
 const DATA: &str = "newer-data";
 
-/// Node that accepts the token of a request. Once it has read data, a recheck has the result `verdict`.
+/// Node that accepts the token of a request. A recheck has the result `verdict` once the node has read data, or if the
+/// request names a tenant.
 struct Stale {
     verdict: Result<(), AskError>,
     has_read: AtomicBool,
@@ -49,8 +50,8 @@ impl Cluster for Stale {
         Ok(())
     }
 
-    async fn recheck_token(&self, _: &Caller) -> Result<(), AskError> {
-        if self.has_read.load(Relaxed) { self.verdict.clone() } else { Ok(()) }
+    async fn recheck_token(&self, caller: &Caller) -> Result<(), AskError> {
+        if self.has_read.load(Relaxed) || caller.tenant.is_some() { self.verdict.clone() } else { Ok(()) }
     }
 
     async fn back_up(&self, _: BackupOptions) -> Result<mpsc::Receiver<io::Result<Bytes>>, AskError> {
@@ -81,7 +82,8 @@ async fn send(request: &str, verdict: Result<(), AskError>) -> (u16, String) {
     gate.accept(Arc::<Stale>::clone(&node));
     let (method, path) = request.split_once(' ').unwrap();
     let request = Request::builder().method(method).uri(path).header("authorization", "Bearer stored");
-    let request = request.header("client_id", "c").extension(ConnectInfo(SocketAddr::from(([10, 0, 0, 9], 5000))));
+    let request = request.header("client_id", "c").header("tenant_id", "acme");
+    let request = request.extension(ConnectInfo(SocketAddr::from(([10, 0, 0, 9], 5000))));
     let api = router(Arc::new(Management::new(node, gate)));
     let response = api.oneshot(request.body(Body::empty()).unwrap()).await.unwrap();
     let status = response.status().as_u16();
@@ -119,4 +121,11 @@ async fn an_open_page_gets_updates_only_while_its_token_passes_the_recheck() {
 #[tokio::test(start_paused = true)]
 async fn a_public_route_does_not_depend_on_the_token() {
     assert_eq!(send("GET /stores", unconfirmed()).await, send("GET /stores", Ok(())).await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_removed_token_disconnects_no_client() {
+    for request in ["POST /api/v1/clients/c/disconnect?tenant=acme", "DELETE /kill"] {
+        assert_eq!(send(request, removed()).await.0, 401, "{request}");
+    }
 }
