@@ -16,6 +16,7 @@ mod merge;
 mod names;
 mod operator;
 mod regions;
+mod removed_tokens;
 mod revivals;
 mod revocations;
 mod service;

@@ -176,7 +176,7 @@ pub(super) static KINDS: &[Kind] = &[
         Access,
         revocations::while_cut_off,
         &[
-            ("reads", &["queue", "stream", "retained"]),
+            ("reads", &["queue", "stream", "retained", "api"]),
             ("writes", &["nothing", "retained", "in-flight", "awaiting-service", "deletion"]),
         ],
     ),

@@ -89,6 +89,9 @@ fn remove_user(site: &mut Site<'_>, tenant: &str, user: &str) -> io::Result<()> 
 /// Removes, bans and restricts three users whose node is cut off, and then publishes a message. None of them may get it
 /// from its queue, a stream or the retained message store when the node returns, or leave a retained message there.
 pub(super) fn while_cut_off(site: &mut Site<'_>) -> io::Result<()> {
+    if site.step.is("reads", "api") {
+        return site.without_fault(super::removed_tokens::read_at_stale_node);
+    }
     if site.step.is("writes", "in-flight") {
         return site.without_fault(deny_retries);
     }
