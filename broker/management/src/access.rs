@@ -15,9 +15,7 @@ use std::sync::Arc;
 use telemetry::{Caller, Denied, Role};
 
 /// A caller of the HTTP API with the role `view` or a higher one.
-pub(crate) struct Viewer(
-    #[expect(dead_code, reason = "requests that only read are not recorded with their caller")] pub(crate) Caller,
-);
+pub(crate) struct Viewer(pub(crate) Caller);
 
 /// A caller of the HTTP API with the role `administer`, who may also create and remove tokens for the API.
 pub(crate) struct Administrator(pub(crate) Caller);

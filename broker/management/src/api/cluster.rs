@@ -110,9 +110,14 @@ async fn status(
     State(management): State<Arc<Management>>,
 ) -> Result<Json<ClusterStatus>, Problem> {
     let mut status = management.ask_here(ask::Cluster).await?;
-    if viewer.is_ok() && status.problems.iter().any(Alarm::is_of_clients) {
-        status.problems.retain(|alarm| !alarm.is_of_clients());
-        status.problems.extend(management.ask_here(ask::Alarms).await?.into_iter().filter(Alarm::is_of_clients));
+    if let Ok(Viewer(caller)) = viewer
+        && status.problems.iter().any(Alarm::is_of_clients)
+    {
+        let alarms = management.ask_here(ask::Alarms).await?;
+        if management.cluster.recheck_token(&caller).await.is_ok() {
+            status.problems.retain(|alarm| !alarm.is_of_clients());
+            status.problems.extend(alarms.into_iter().filter(Alarm::is_of_clients));
+        }
     }
     Ok(Json(status))
 }
@@ -182,7 +187,7 @@ async fn recoveries(
     match viewer {
         Err(denied) if headers.contains_key(AUTHORIZATION) => return Err(denied),
         Err(_) => all.recoveries.iter_mut().for_each(Recovered::hide_sessions),
-        Ok(_) => {}
+        Ok(Viewer(caller)) => management.cluster.recheck_token(&caller).await?,
     }
     Ok(Json(all))
 }

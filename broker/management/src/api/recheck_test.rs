@@ -1,7 +1,7 @@
 //! Tests that a node which has missed the removal of a token sends no newer data to its holder.
 
 use super::{Management, router};
-use crate::model::{BackupOptions, Health, Member, NodeFigures};
+use crate::model::{BackupOptions, Health, Member, NodeFigures, Recoveries};
 use crate::{AskError, Cluster, NodeName, Question};
 use async_trait::async_trait;
 use axum::body::{Body, Bytes, to_bytes};
@@ -40,6 +40,7 @@ impl Cluster for Stale {
                 let member = Member { id: "1".into(), address, state: "alive".into(), ..Member::default() };
                 Ok(json!(Health { name: DATA.into(), nodes: vec![member], tolerates: Some(0), ..Health::default() }))
             }
+            Question::Recoveries => Ok(json!(Recoveries::default())),
             Question::HasTenants => Ok(json!(false)),
             Question::CurrentFigures => Ok(json!(NodeFigures { address, ..NodeFigures::default() })),
             _ => Err(AskError::Refused(DATA.into())),
@@ -96,6 +97,7 @@ async fn a_response_is_withheld_unless_its_token_is_still_valid_after_the_data_w
         "GET /api/v1/alarms",
         "GET /ui/api/v1/alarms",
         "GET /api/v1/backup",
+        "GET /recovery/reports",
         "GET /session",
         "GET /ui/cluster",
         "GET /ui/nothing",
