@@ -104,6 +104,22 @@ pub(crate) async fn confirm_token(
     Ok(next.run(Request::from_parts(parts, Body::from(body))).await)
 }
 
+/// Rechecks the token of a request for `/metrics`, which has the metrics of tenants and streams only for a viewer.
+pub(crate) async fn recheck_scraper(
+    State(management): State<Arc<Management>>,
+    request: Request,
+    next: Next,
+) -> Result<Response, Problem> {
+    let (parts, body) = request.into_parts();
+    let has_stored_token = parts.method.is_safe() && management.gate.depends_on_stored_tokens(&parts.headers);
+    let viewer = if has_stored_token { open(&parts, &management, Role::View).ok() } else { None };
+    let response = next.run(Request::from_parts(parts, body)).await;
+    if let Some(viewer) = viewer {
+        management.cluster.recheck_token(&viewer).await?;
+    }
+    Ok(response)
+}
+
 macro_rules! roles {
     ($($caller:ident needs $role:ident),*) => {$(
         impl FromRequestParts<Arc<Management>> for $caller {

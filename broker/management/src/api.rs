@@ -21,6 +21,7 @@ use crate::model::Changed;
 use crate::{Problem, bifromq, pages};
 use axum::Router;
 use axum::http::{StatusCode, Uri};
+use axum::middleware::from_fn_with_state;
 pub(crate) use clients::Change;
 use openapi::{Route, RouteList};
 use parameters::{Content, Parameters};
@@ -103,6 +104,11 @@ pub fn router(management: Arc<Management>) -> Router {
         .merge(bifromq::router(Arc::clone(&management)))
         .merge(pages::router(management, api))
         .fallback(absent)
+}
+
+/// Keeps the routes of `metrics` from sending newer data to a removed token that this node still accepts.
+pub fn guard_metrics(metrics: Router, management: Arc<Management>) -> Router {
+    metrics.route_layer(from_fn_with_state(management, crate::access::recheck_scraper))
 }
 
 /// Answers a request for an unknown path, which often comes from a reverse proxy with a mistake in its configuration.

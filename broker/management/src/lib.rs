@@ -32,7 +32,7 @@ mod trace;
 pub mod words;
 
 #[cfg(feature = "http")]
-pub use api::{Management, router};
+pub use api::{Management, guard_metrics, router};
 pub use ask::Question;
 pub use cluster::{AskError, Cluster, NodeName, is_node};
 pub use conditions::{Activity, Condition, Row, Scope, Severity};

@@ -81,10 +81,10 @@ pub(super) fn serve(
     });
     let state = ApiState { metrics: Arc::clone(&node.metrics), logs: Some(logs), gate: Arc::clone(&gate) };
     let tokens_are_current = from_fn_with_state((Arc::clone(&gate), Arc::clone(&ready.metadata)), with_current_tokens);
-    let management = Management::new(Arc::clone(&nodes) as _, gate);
-    let management =
-        management::router(Arc::new(management)).layer(from_fn_with_state(ready.supervisor, unless_failed));
-    let router = telemetry::router(Arc::new(state)).merge(probes::router(Arc::clone(ready))).merge(management);
+    let management = Arc::new(Management::new(Arc::clone(&nodes) as _, gate));
+    let metrics = management::guard_metrics(telemetry::router(Arc::new(state)), Arc::clone(&management));
+    let management = management::router(management).layer(from_fn_with_state(ready.supervisor, unless_failed));
+    let router = metrics.merge(probes::router(Arc::clone(ready))).merge(management);
     let router = router.layer(tokens_are_current);
     let sockets = sockets.into_iter().map(|(_, socket)| socket).collect();
     base_task::service(

@@ -1,12 +1,14 @@
 //! Tests that a node which has missed the removal of a token sends no newer data to its holder.
 
-use super::{Management, router};
+use super::{Management, guard_metrics, router};
 use crate::model::{BackupOptions, Health, Member, NodeFigures, Recoveries};
 use crate::{AskError, Cluster, NodeName, Question};
 use async_trait::async_trait;
+use axum::Router;
 use axum::body::{Body, Bytes, to_bytes};
 use axum::extract::ConnectInfo;
 use axum::http::{Request, StatusCode};
+use axum::routing::get;
 use serde_json::{Value, json};
 use std::io;
 use std::net::SocketAddr;
@@ -85,7 +87,13 @@ async fn send(request: &str, verdict: Result<(), AskError>) -> (u16, String) {
     let request = Request::builder().method(method).uri(path).header("authorization", "Bearer stored");
     let request = request.header("client_id", "c").header("tenant_id", "acme");
     let request = request.extension(ConnectInfo(SocketAddr::from(([10, 0, 0, 9], 5000))));
-    let api = router(Arc::new(Management::new(node, gate)));
+    let management = Arc::new(Management::new(Arc::<Stale>::clone(&node), gate));
+    let scrape = move || {
+        node.has_read.store(true, Relaxed);
+        std::future::ready(DATA)
+    };
+    let metrics = guard_metrics(Router::new().route("/metrics", get(scrape)), Arc::clone(&management));
+    let api = metrics.merge(router(management));
     let response = api.oneshot(request.body(Body::empty()).unwrap()).await.unwrap();
     let status = response.status().as_u16();
     (status, String::from_utf8_lossy(&to_bytes(response.into_body(), 1 << 22).await.unwrap()).into_owned())
@@ -97,6 +105,7 @@ async fn a_response_is_withheld_unless_its_token_is_still_valid_after_the_data_w
         "GET /api/v1/alarms",
         "GET /ui/api/v1/alarms",
         "GET /api/v1/backup",
+        "GET /metrics",
         "GET /recovery/reports",
         "GET /session",
         "GET /ui/cluster",
