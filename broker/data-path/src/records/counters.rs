@@ -188,7 +188,9 @@ pub(crate) fn in_words(cause: &'static str) -> &'static str {
     match cause {
         BY_CLIENT => "the client sent DISCONNECT",
         TRANSPORT_CLOSED => "the connection was lost",
-        "session_taken_over" => "the client connected again, and the new connection took over the session",
+        "session_taken_over" => {
+            "a newer connection took over the session, or the session store considered this node dead"
+        }
         "keep_alive_timeout" => "the client sent nothing for longer than its Keep Alive allows",
         "administrative_action" => "an operator disconnected the client",
         "not_authorized" => "the users or access rules have changed, and no longer allow the client to connect",
