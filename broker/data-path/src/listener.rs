@@ -1,13 +1,17 @@
 //! Accepts client connections within the limits of their number and rate. Passes each socket to a shard, one of the
 //! threads that serve connections.
 
+mod queue;
+
 use crate::delivery::arrival::{Arrival, ConnectionLimit, ListenerConnections};
 use crate::delivery::mailbox::{ShardCommand, ShardHandle};
+use crate::delivery::node::Node;
 use crate::records::counters;
 use crate::records::refusals::EarlyRefusal;
 use futures_util::FutureExt;
 use mqtt_transport::Setup;
 use parking_lot::Mutex;
+use queue::AcceptQueue;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::{Errno, retry_on_intr};
 use rustix::net::{SocketFlags, acceptfrom_with};
@@ -16,11 +20,10 @@ use std::net::{SocketAddr, TcpStream};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use telemetry::Metrics;
 use tokio::io::Interest;
 use tokio::net::TcpListener;
 use tokio::runtime::Handle;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
@@ -28,6 +31,9 @@ use tracing::warn;
 const TRY_AGAIN: Duration = Duration::from_millis(100);
 /// Minimum time between two warnings of a listener about such errors.
 const WARN_EVERY: Duration = Duration::from_secs(60);
+/// Interval at which an idle listener in a cluster checks that its queue is still empty. After a longer gap, the
+/// process may have been suspended while connections arrived.
+pub(crate) const LOOK_EVERY: Duration = Duration::from_millis(250);
 
 /// Limit of accepted connections per second, for all listeners together. Further connections wait in the kernel's
 /// queue.
@@ -58,14 +64,13 @@ impl ConnectionRate {
     }
 }
 
-/// Settings of one listener, and the shards (threads) that serve its connections.
+/// Settings of one listener, and the node that serves its connections.
 pub struct Acceptor {
     pub setup: Arc<Setup>,
     pub connections: Arc<ListenerConnections>,
-    pub shards: Arc<[ShardHandle]>,
+    pub node: Arc<Node>,
     pub limit: ConnectionLimit,
     pub rate: Arc<ConnectionRate>,
-    pub metrics: Arc<Metrics>,
 }
 
 /// Starts a task that accepts client connections until `stop`, and passes them to the shards (threads) in turn. The
@@ -74,7 +79,7 @@ pub struct Acceptor {
 /// # Errors
 /// When the event loop of the shard can't watch the socket.
 pub fn start(listener: TcpListener, acceptor: Acceptor, stop: CancellationToken) -> io::Result<()> {
-    let runtime = acceptor.shards.first().and_then(ShardHandle::runtime).unwrap_or_else(Handle::current);
+    let runtime = acceptor.node.shards.first().and_then(ShardHandle::runtime).unwrap_or_else(Handle::current);
     let _context = runtime.enter();
     // tokio's listener would let this event loop watch each new socket, although it may belong to another shard. As a
     // stream, the socket only tells when a connection waits.
@@ -87,9 +92,9 @@ pub fn start(listener: TcpListener, acceptor: Acceptor, stop: CancellationToken)
 async fn accept(listener: tokio::net::TcpStream, acceptor: Acceptor) {
     let (mut next, mut warned) = (0, None);
     let mut has_backlog = is_ready(listener.as_fd(), PollFlags::IN);
+    let (node, mut queue) = (&acceptor.node, AcceptQueue::new(acceptor.node.clock.now()));
     loop {
-        let accepted = listener.async_io(Interest::READABLE, || accept_nonblocking(listener.as_fd())).await;
-        let (stream, peer) = match accepted {
+        let (stream, peer, since) = match next_connection(&listener, node, &mut queue).await {
             Ok(accepted) => accepted,
             Err(error) => {
                 // Open connections are not affected.
@@ -97,6 +102,7 @@ async fn accept(listener: tokio::net::TcpStream, acceptor: Acceptor) {
                     let (listener, advice) = (&acceptor.setup.listener, advice(&error));
                     warn!(%error, "new clients can't connect to the listener {listener} at the moment: {advice}");
                 }
+                look(listener.as_fd(), node, &mut queue);
                 sleep(TRY_AGAIN).await;
                 continue;
             }
@@ -112,24 +118,60 @@ async fn accept(listener: tokio::net::TcpStream, acceptor: Acceptor) {
         let permit = match acceptor.limit.admit(&acceptor.connections) {
             Ok(permit) => permit,
             Err(full) => {
-                acceptor.metrics.node().handshakes_failed.inc(counters::TOO_MANY_CONNECTIONS);
+                node.metrics.node().handshakes_failed.inc(counters::TOO_MANY_CONNECTIONS);
                 let refusal = EarlyRefusal::TooManyConnections(full);
                 acceptor.limit.refusals().report_early(peer, &acceptor.setup.listener, &refusal);
                 continue;
             }
         };
-        next = (next + 1) % acceptor.shards.len();
-        let setup = Arc::clone(&acceptor.setup);
-        acceptor.shards[next].send(ShardCommand::Arrival(Arrival { stream, peer, setup, permit }));
+        next = (next + 1) % node.shards.len();
+        let (setup, queued_since) = (Arc::clone(&acceptor.setup), node.other_nodes.is_in_cluster().then_some(since));
+        node.shards[next].send(ShardCommand::Arrival(Arrival { stream, peer, setup, permit, queued_since }));
         let wait = acceptor.rate.take(Instant::now());
         if !wait.is_zero() {
+            look(listener.as_fd(), node, &mut queue);
             sleep(wait).await;
         }
     }
 }
 
+/// Waits for the next connection. Also returns the earliest time at which it may have arrived, which is only accurate
+/// in a cluster.
+async fn next_connection(
+    listener: &tokio::net::TcpStream,
+    node: &Node,
+    queue: &mut AcceptQueue,
+) -> io::Result<(TcpStream, SocketAddr, Instant)> {
+    loop {
+        let accepting = listener.async_io(Interest::READABLE, || {
+            let now = node.clock.now();
+            let accepted = accept_nonblocking(listener.as_fd());
+            if accepted.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock) {
+                queue.was_empty(now);
+            }
+            accepted.map(|(stream, peer)| (stream, peer, queue.accepted(now)))
+        });
+        if !node.other_nodes.is_in_cluster() {
+            return accepting.await;
+        }
+        if let Ok(accepted) = timeout(LOOK_EVERY, accepting).await {
+            return accepted;
+        }
+        look(listener.as_fd(), node, queue);
+    }
+}
+
+/// Records that no connection waits, if that is so.
+fn look(listener: BorrowedFd<'_>, node: &Node, queue: &mut AcceptQueue) {
+    // The time comes first, because the process may be suspended between the two steps.
+    let now = node.clock.now();
+    if !is_ready(listener, PollFlags::IN) {
+        queue.was_empty(now);
+    }
+}
+
 /// Returns whether a socket has one of these events now.
-fn is_ready(socket: BorrowedFd<'_>, events: PollFlags) -> bool {
+pub(crate) fn is_ready(socket: BorrowedFd<'_>, events: PollFlags) -> bool {
     poll(&mut [PollFd::new(&socket, events)], Some(&Timespec::default())).is_ok_and(|ready| ready > 0)
 }
 
@@ -170,7 +212,9 @@ fn advice(error: &io::Error) -> &'static str {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::until;
+    use crate::testing::{Cluster, Member, clean, until};
+    use bytes::BytesMut;
+    use mqtt_codec::{Packet, Version, encode};
     use std::io::Write;
 
     #[tokio::test]
@@ -183,6 +227,30 @@ mod tests {
         assert!(!is_ready(stream.as_fd(), PollFlags::RDHUP));
         drop(client);
         until("the end of the connection arrives", || is_ready(stream.as_fd(), PollFlags::RDHUP)).await;
+    }
+
+    #[tokio::test]
+    async fn a_connect_that_was_abandoned_behind_the_rate_limit_does_not_end_a_newer_connection() {
+        let cluster = Cluster::start(2).await;
+        let Member { node, at, rate, .. } = &cluster.members[0];
+        let mut device = cluster.connect(0, clean(Version::V5, "c")).await;
+        let mut connect = BytesMut::new();
+        encode(&Packet::Connect(Box::new(clean(Version::V5, "c"))), Version::V5, &mut connect).unwrap();
+        let _ahead = {
+            // The listener accepts at most one connection until the lock is released, and then pauses for 1.2 s.
+            let mut bucket = rate.bucket.lock();
+            let ahead = TcpStream::connect(at).unwrap();
+            TcpStream::connect(at).unwrap().write_all(&connect).unwrap();
+            *bucket = (-1.2 * rate.per_sec, Instant::now());
+            ahead
+        };
+        let is_dropped = || node.metrics.node().refused.get(counters::TRANSPORT_CLOSED) == 1;
+        tokio::select! {
+            () = until("the abandoned CONNECT is dropped", is_dropped) => {}
+            end = device.answer() => panic!("the newer connection ended with {end:?}"),
+        }
+        device.send(Packet::PingReq).await;
+        assert_eq!(device.answer().await, Some(Packet::PingResp));
     }
 
     #[test]

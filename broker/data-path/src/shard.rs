@@ -28,7 +28,8 @@
 //!
 //! The other files serve the connection as a whole:
 //!
-//! - `accept` begins a connection with the handshake of its transport. `login` authenticates the client.
+//! - `accept` begins a connection with the handshake of its transport. `login` authenticates the client, and
+//!   `login_start` finds out how long the client may have waited for that.
 //! - `takeover` ends an older connection of the client. `attach` then takes over the session, and `detach` releases it
 //!   in the end.
 //! - `skim` looks through the packets that an ended connection has not handled.
@@ -60,6 +61,7 @@ mod inbox;
 mod isolation;
 mod latest;
 mod login;
+mod login_start;
 mod node_batches;
 #[cfg(test)]
 mod order_test;

@@ -69,6 +69,8 @@ pub struct Member {
     pub node: Arc<Node>,
     /// Address for MQTT over TCP.
     pub at: SocketAddr,
+    /// Rate limit of the listener at that address.
+    pub rate: Arc<ConnectionRate>,
     /// Access of the node to the Raft group of the persistent sessions. A test can let single commands fail.
     pub to_inboxes: Arc<Doubtful>,
     /// Access of the node to the Raft group of the subscription routes. A test can let single commands fail.
@@ -373,8 +375,7 @@ impl Cluster {
             let to_confirm = Arc::new(Doubtful::new(routes.on(at)));
             let read_by_publish = Arc::<Doubtful>::clone(&to_confirm);
             tasks::start(&node, StoreQueues { events: event_queues, routes_lost, read_by_publish }, &stop);
-            let shards = Arc::clone(&node.shards);
-            for index in 0..shards.len() {
+            for index in 0..node.shards.len() {
                 shard::spawn(index as u16, Arc::clone(&node)).unwrap();
             }
             let socket = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -389,10 +390,10 @@ impl Cluster {
             let rate = Arc::new(ConnectionRate::new(1000, Instant::now()));
             let limit = ConnectionLimit::new(100, OutputMemory::new(1 << 30));
             let connections = Arc::new(ListenerConnections::new(Arc::clone(&setup.listener), 0));
-            let (setup, metrics) = (Arc::new(setup), Arc::clone(&node.metrics));
-            let acceptor = Acceptor { setup, connections, shards, limit, rate, metrics };
+            let setup = Arc::new(setup);
+            let acceptor = Acceptor { setup, connections, node: Arc::clone(&node), limit, rate: Arc::clone(&rate) };
             listener::start(socket, acceptor, stop.clone()).unwrap();
-            members.push(Member { node, at, to_inboxes, to_routes, to_confirm, to_retained });
+            members.push(Member { node, at, rate, to_inboxes, to_routes, to_confirm, to_retained });
         }
         let cluster = Self { links, inboxes, ranges, members, clock: skipping, calendar, stop };
         cluster.all_alive();

@@ -202,9 +202,8 @@ impl Running {
         let (mut urls, mut waiting) = (Vec::new(), Vec::new());
         for MqttSocket { socket, setup, connections, url, name } in self.sockets.drain(..) {
             urls.push(name.map_or_else(|| url.clone(), |name| format!("{url} ({name})")));
-            let shards = Arc::clone(&self.node.shards);
-            let (limit, metrics) = (self.limit.clone(), Arc::clone(&self.node.metrics));
-            waiting.push((socket, Acceptor { setup, connections, shards, limit, rate: Arc::clone(&rate), metrics }));
+            let (node, limit) = (Arc::clone(&self.node), self.limit.clone());
+            waiting.push((socket, Acceptor { setup, connections, node, limit, rate: Arc::clone(&rate) }));
         }
         (urls, Listeners { waiting, stop: self.stop_accepting.clone() })
     }

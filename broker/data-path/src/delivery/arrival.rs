@@ -9,6 +9,7 @@ use std::net::SocketAddr;
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Instant;
 
 /// Socket of a client that was just accepted.
 #[derive(Debug)]
@@ -17,6 +18,8 @@ pub struct Arrival {
     pub(crate) peer: SocketAddr,
     pub(crate) setup: Arc<Setup>,
     pub(crate) permit: ConnectionPermit,
+    /// Earliest time at which the connection may have entered the kernel's queue. `None` on a node without a cluster.
+    pub(crate) queued_since: Option<Instant>,
 }
 
 /// Connection of a bridge that runs in this node.

@@ -1,17 +1,14 @@
-//! Detects that this process was suspended. The operating system accepts connections meanwhile, so a CONNECT that is
-//! read afterwards may be as old as the stall, and its client may have continued on another node.
+//! Detects that this process was suspended. The operating system receives data meanwhile, so a CONNECT that is read
+//! afterwards may be as old as the stall, and its client may have continued on another node.
 
 use crate::delivery::confirmation::CLIENT_TIMEOUT;
 use crate::delivery::node::Node;
 use parking_lot::Mutex;
-use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
 
 const BEAT_EVERY: Duration = Duration::from_millis(250);
-/// Time after a stall in which the node reads the packets that have arrived during it.
-const BACKLOG: Duration = Duration::from_secs(2);
 
 /// Record of when this process last ran.
 #[derive(Default)]
@@ -21,31 +18,29 @@ pub(crate) struct Stalls(Mutex<Beats>);
 struct Beats {
     /// `None` on a node without a cluster.
     last: Option<Instant>,
-    /// Latest gap between two beats that was longer than [`CLIENT_TIMEOUT`].
-    stall: Option<Range<Instant>>,
+    /// Beginning of the latest gap between two beats that was longer than [`CLIENT_TIMEOUT`].
+    stall: Option<Instant>,
 }
 
 impl Beats {
-    /// Returns the beginning of a stall that has lasted until `now`.
-    fn stalled_since(&self, now: Instant) -> Option<Instant> {
-        self.last.filter(|last| now.saturating_duration_since(*last) > CLIENT_TIMEOUT)
+    /// Returns the beginning of the latest stall, which may have lasted until `now`.
+    fn latest_stall(&self, now: Instant) -> Option<Instant> {
+        self.last.filter(|last| now.saturating_duration_since(*last) > CLIENT_TIMEOUT).or(self.stall)
     }
 }
 
 impl Stalls {
     fn beat(&self, now: Instant) {
         let mut beats = self.0.lock();
-        if let Some(start) = beats.stalled_since(now) {
-            beats.stall = Some(start..now);
-        }
+        beats.stall = beats.latest_stall(now);
         beats.last = Some(now);
     }
 
-    /// Returns the earliest time at which a packet may have arrived that is read `now`.
-    pub(crate) fn earliest_arrival(&self, now: Instant) -> Instant {
-        let beats = self.0.lock();
-        let recent = beats.stall.as_ref().filter(|stall| now < stall.end + BACKLOG).map(|stall| stall.start);
-        recent.or(beats.stalled_since(now)).unwrap_or(now)
+    /// Returns the earliest time at which a packet may have arrived that is read `now`, from a socket that the node has
+    /// watched since `watched`.
+    pub(crate) fn earliest_arrival(&self, watched: Instant, now: Instant) -> Instant {
+        // The process may have run for a moment after its last beat. Any later time lies after the stall.
+        self.0.lock().latest_stall(now).filter(|start| watched <= *start + CLIENT_TIMEOUT).unwrap_or(now)
     }
 }
 
@@ -69,17 +64,17 @@ mod tests {
     use base_types::{Clock, SystemClock};
 
     #[test]
-    fn a_packet_that_is_read_soon_after_a_stall_may_be_as_old_as_the_stall() {
+    fn a_stall_counts_only_for_connections_that_were_accepted_before_it() {
         let (stalls, start) = (Stalls::default(), SystemClock.now());
         let at = |ms: u64| start + Duration::from_millis(ms);
-        assert_eq!(stalls.earliest_arrival(at(5000)), at(5000), "nothing records beats");
+        assert_eq!(stalls.earliest_arrival(at(0), at(5000)), at(5000), "nothing records beats");
         stalls.beat(at(0));
-        assert_eq!(stalls.earliest_arrival(at(900)), at(900));
-        assert_eq!(stalls.earliest_arrival(at(5000)), at(0), "a shard runs before the next beat");
-        for ms in [5000, 5900, 6800] {
-            stalls.beat(at(ms));
-            assert_eq!(stalls.earliest_arrival(at(ms)), at(0));
+        assert_eq!(stalls.earliest_arrival(at(100), at(900)), at(900));
+        // A shard may run before the first beat after the stall.
+        for now in [5000, 5900, 6800, 7700].map(at) {
+            assert_eq!(stalls.earliest_arrival(at(100), now), at(0));
+            assert_eq!(stalls.earliest_arrival(at(5000), now), now);
+            stalls.beat(now);
         }
-        assert_eq!(stalls.earliest_arrival(at(7000)), at(7000));
     }
 }

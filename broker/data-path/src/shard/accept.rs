@@ -2,6 +2,7 @@
 
 use super::connection::Conn;
 use super::isolation::CONNECTION;
+use super::login_start::LoginStart;
 use super::read::Input;
 use super::{SHARD, Shard};
 use crate::delivery::arrival::{Arrival, BridgeArrival, BridgeLogin, ConnectionPermit};
@@ -23,7 +24,8 @@ use tracing::warn;
 impl Shard {
     /// Accepts a new client socket. Plain TCP has no handshake, so its connection begins at once.
     pub(super) fn accept(self: &Rc<Self>, arrival: Arrival) {
-        let Arrival { stream, peer, setup, permit } = arrival;
+        let Arrival { stream, peer, setup, permit, queued_since } = arrival;
+        let start = LoginStart::of_socket(&stream, &setup.kind, queued_since, self.node.clock.now());
         let stream = match TcpStream::from_std(stream) {
             Ok(stream) => stream,
             Err(error) => {
@@ -35,10 +37,10 @@ impl Shard {
         let mut handshake =
             CONNECTION.catching(Box::pin(async move { mqtt_transport::accept(stream, peer, &with).await }));
         if let Some(accepted) = (&mut handshake).now_or_never() {
-            return self.begin(accepted, peer, &setup, permit);
+            return self.begin(accepted, peer, &setup, permit, start);
         }
         let shard = Rc::clone(self);
-        SHARD.spawn_local(async move { shard.begin(handshake.await, peer, &setup, permit) });
+        SHARD.spawn_local(async move { shard.begin(handshake.await, peer, &setup, permit, start) });
     }
 
     /// Begins a connection after the handshake of its transport.
@@ -48,6 +50,7 @@ impl Shard {
         peer: SocketAddr,
         setup: &Setup,
         permit: ConnectionPermit,
+        start: LoginStart,
     ) {
         let (transport, peer) = match accepted {
             Ok(Ok(accepted)) => accepted,
@@ -61,7 +64,7 @@ impl Shard {
                 return;
             }
         };
-        self.open(transport, peer, permit, None);
+        self.open(transport, peer, permit, start, None);
     }
 
     /// Accepts the connection of a bridge. Its socket pair is read and written like a TCP socket.
@@ -69,8 +72,9 @@ impl Shard {
         let (addr, kind, listener) =
             (SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0)), TransportKind::Tcp, "bridges".into());
         let peer = Peer { addr, local: addr, via_proxy: None, is_local: false, tls: None, kind, listener };
+        let start = LoginStart::Awaited(self.node.clock.now());
         match TcpStream::from_std(OwnedFd::from(stream).into()) {
-            Ok(stream) => self.open(Transport::Tcp(stream), peer, permit, Some(login)),
+            Ok(stream) => self.open(Transport::Tcp(stream), peer, permit, start, Some(login)),
             Err(error) => warn!(%error, "dropped the connection of a bridge: the event loop can't watch its socket"),
         }
     }
@@ -80,6 +84,7 @@ impl Shard {
         transport: Transport,
         peer: Peer,
         permit: ConnectionPermit,
+        start: LoginStart,
         bridge: Option<Box<BridgeLogin>>,
     ) {
         if self.shutting_down.get() {
@@ -95,6 +100,7 @@ impl Shard {
         let input = Input::new(limits.connect_bytes_max.min(settings.max_packet_size()));
         let conn = self.insert_conn(|me| Conn::new(me, session, (transport, peer), permit, input, guests, now));
         conn.borrow_mut().identity.bridge = bridge;
+        conn.borrow_mut().identity.login_start = start;
         self.schedule(&mut conn.borrow_mut(), now);
         SHARD.spawn_local(Rc::clone(self).serve(conn));
     }

@@ -121,7 +121,7 @@ impl Conn {
             input,
             output: Output::new(permit.output(), &transport, now),
             transport,
-            identity: Identity::new(Arc::clone(&share.tenant)),
+            identity: Identity::new(Arc::clone(&share.tenant), now),
             turn: Turn::new(share),
             attachment: Attachment::default(),
             subscriptions: Subscriptions::default(),

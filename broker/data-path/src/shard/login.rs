@@ -2,6 +2,7 @@
 
 use super::Shard;
 use super::connection::Conn;
+use super::login_start::LoginStart;
 use super::takeover::taken_over;
 use crate::delivery::arrival::BridgeLogin;
 use crate::delivery::confirmation::{CLIENT_TIMEOUT, FRESH_WAIT};
@@ -44,8 +45,7 @@ pub(super) struct Identity {
     pub(super) principal: Option<Principal>,
     /// Time at which the login ends, and with it the connection, unless the client authenticates again before.
     pub(super) valid_until: Option<Instant>,
-    /// Earliest time at which the client's latest CONNECT or AUTH may have arrived.
-    requested_at: Option<Instant>,
+    pub(super) login_start: LoginStart,
     /// Whether the client id is registered for this connection.
     pub(super) is_claimed: bool,
     /// Set if the client is a bridge that runs in this node.
@@ -79,7 +79,7 @@ struct WillChange {
 
 impl Identity {
     /// Returns the identity of a client that has not logged in.
-    pub(super) fn new(tenant: Arc<Tenant>) -> Self {
+    pub(super) fn new(tenant: Arc<Tenant>, now: Instant) -> Self {
         Self {
             reopenings: tenant.reopenings(),
             generation: 0,
@@ -89,7 +89,7 @@ impl Identity {
             accepted: None,
             principal: None,
             valid_until: None,
-            requested_at: None,
+            login_start: LoginStart::Awaited(now),
             is_claimed: false,
             bridge: None,
             permissions: Permissions::nothing(0),
@@ -175,8 +175,8 @@ impl Conn {
     /// Returns whether the client has closed its connection during a slow login. After a quick one, it may only have
     /// sent its messages without waiting for CONNACK.
     pub(super) fn has_abandoned_login(&self, now: Instant) -> bool {
-        let is_slow = self.identity.requested_at.is_some_and(|at| now.saturating_duration_since(at) > CLIENT_TIMEOUT);
-        is_slow && self.is_closed_by_client()
+        let LoginStart::Read(start) = self.identity.login_start else { return false };
+        now.saturating_duration_since(start) > CLIENT_TIMEOUT && self.is_closed_by_client()
     }
 }
 
@@ -202,7 +202,7 @@ impl Shard {
     /// Authenticates a client after CONNECT or AUTH. Returns the outcome for the session if it is there at once, for
     /// example because the client needs no password. Otherwise passes it to the session later.
     pub(super) fn authenticate(self: &Rc<Self>, conn: &mut Conn, request: AuthRequest) -> Option<Event> {
-        conn.identity.requested_at = Some(self.node.stalls.earliest_arrival(self.node.clock.now()));
+        conn.identity.login_start.read(&self.node.stalls, self.node.clock.now());
         if !matches!(request, AuthRequest::Connect(_)) || !self.node.conditions.blocks_briefly(Activity::Connect) {
             return self.log_in(conn, request);
         }

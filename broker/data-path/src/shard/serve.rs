@@ -88,6 +88,9 @@ impl Shard {
             let has_had_its_turn = number == STEPS_IN_A_ROW || number > 0 && !is_called && conn_ref.input.has_more;
             let is_late = until.is_some_and(|until| until <= at.now);
             if is_late || has_had_its_turn || size == 0 && conn_ref.input.begins_with_publish() {
+                if self.node.other_nodes.is_in_cluster() {
+                    conn_ref.postpone_connect(&self.node.stalls, at.now);
+                }
                 self.wait_for_turn(&mut conn_ref, is_called && number == 0);
                 return Poll::Pending;
             }
