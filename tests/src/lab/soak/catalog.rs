@@ -80,6 +80,11 @@ impl Step {
             || self.get("writes") == "awaiting-service"
             || self.get("of") == "waiting-client"
     }
+
+    /// Returns whether the nodes must accept connections slowly.
+    pub(super) fn needs_slow_accepts(&self) -> bool {
+        self.get("of") == "abandoned-client" && self.is("node", "suspended")
+    }
 }
 
 /// Ways to run the main command of an action, or the one that its option `command` names; see `commands.rs`.
@@ -168,7 +173,10 @@ pub(super) static KINDS: &[Kind] = &[
         "reuse-name",
         Access,
         access::reuse_name,
-        &[("of", &["user", "client", "abandoned-client", "waiting-client", "tenant"])],
+        &[
+            ("of", &["user", "client", "abandoned-client", "waiting-client", "tenant"]),
+            ("node", &["cut-off", "suspended"]),
+        ],
     ),
     action("grant-while-away", Access, access::grant_while_away, &[("by", &["rules", "adoption"])]),
     action(

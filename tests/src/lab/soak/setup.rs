@@ -5,6 +5,7 @@ use super::access::Model;
 use super::service::Service;
 use super::site::{FIRST_REGION, TIMEOUT};
 use super::steps::Step;
+use super::survivors::SLOW_ACCEPTS;
 use super::{names, streams};
 use crate::lab::cluster::{Cluster, ClusterSetup};
 use crate::lab::net::Net;
@@ -43,7 +44,7 @@ pub(super) fn start<'n>(
         net.delay(Duration::from_millis(10), Duration::from_millis(3));
     }
     let launch = |cluster: &mut Cluster<'_>, node: usize| {
-        cluster.change_arguments(arguments(&plan.arguments, &format!("node{}", node + 1), FIRST_REGION));
+        cluster.change_arguments(arguments(&common_arguments(plan), &format!("node{}", node + 1), FIRST_REGION));
         cluster.launch(node)
     };
     let (mut model, mut order) = (None, (0..nodes).collect::<Vec<_>>());
@@ -83,6 +84,13 @@ pub(super) fn start<'n>(
         wait_until("a backup succeeds", TIMEOUT, || Ok(cluster.run(0, &["backup", "create", &file])?.0 == Some(0)))?;
     }
     Ok((cluster, model))
+}
+
+/// Returns the arguments that all nodes of a run get.
+pub(super) fn common_arguments(plan: &SoakPlan) -> Vec<String> {
+    let is_slow = plan.list.steps.iter().any(Step::needs_slow_accepts);
+    let rate = is_slow.then(|| format!("-DmqttServiceConfig.server.maxConnPerSec={SLOW_ACCEPTS}"));
+    plan.arguments.iter().cloned().chain(rate).collect()
 }
 
 pub(super) fn arguments(common: &[String], name: &str, region: &str) -> Vec<String> {

@@ -133,7 +133,7 @@ impl<'n> Site<'n> {
             region: FIRST_REGION,
             regions: vec![FIRST_REGION; net.hosts()],
             remote: None,
-            arguments: plan.arguments.clone(),
+            arguments: setup::common_arguments(plan),
             list: plan.list.clone(),
             due: None,
             fault: None,

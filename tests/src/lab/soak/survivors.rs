@@ -17,6 +17,8 @@ const TOPIC: &str = "data";
 const UNNOTICED: Duration = Duration::from_secs(3);
 /// Number of clients that abandon a CONNECT.
 const DEVICES: usize = 8;
+/// Value of `maxConnPerSec` in a run whose clients abandon CONNECTs at a suspended node.
+pub(super) const SLOW_ACCEPTS: usize = 100;
 
 /// Lets the second connection publish and leave during the cut. Afterwards, the first one must end, or its acknowledged
 /// message must reach a clean session at a third node.
@@ -52,22 +54,29 @@ pub(super) fn reuse_client_id(site: &mut Site<'_>) -> io::Result<()> {
     site.insist(&["tenant", "delete", &tenant, "--yes"])
 }
 
-/// Lets clients give up a CONNECT at a cut-off node, and get a message for their sessions at another node. After the
-/// cut, these CONNECTs must neither discard the sessions nor publish their wills (P4).
+/// Lets clients give up a CONNECT at a cut-off or suspended node, and get a message for their sessions at another node.
+/// Afterwards, these CONNECTs must neither discard the sessions nor publish their wills (P4).
 pub(super) fn abandon_connects(site: &mut Site<'_>) -> io::Result<()> {
     let (topic, node) = (site.fresh_name(), followers_first(site)[0]);
     let ids: Vec<_> = (0..DEVICES).map(|number| format!("{topic}-{number}")).collect();
-    site.strike(FaultKind::Isolation, node, site.tolerable(TIMEOUT))?;
+    let (is_suspended, at) = (site.step.is("node", "suspended"), site.cluster.mqtt(node));
+    site.strike(if is_suspended { FaultKind::Hang } else { FaultKind::Isolation }, node, site.tolerable(TIMEOUT))?;
+    if is_suspended {
+        // These connections keep the later ones in the accept queue for 3 s after the node has resumed.
+        (0..3 * SLOW_ACCEPTS).try_for_each(|_| TcpStream::connect_timeout(&at, SETTLES).map(drop))?;
+    }
     let mut abandoned: Vec<TcpStream> = Vec::new();
     for (id, clean) in ids.iter().zip([true, false].into_iter().cycle()) {
         let (will, mut packet) = (Some(Will { topic: &topic, payload: "will", delay: 0 }), Vec::new());
         wire::connect(&mut packet, &Connect { clean, will, ..device(id) });
-        let stream = TcpStream::connect_timeout(&site.cluster.mqtt(node), SETTLES);
+        let stream = TcpStream::connect_timeout(&at, SETTLES);
         abandoned.extend(stream.and_then(|mut stream| stream.write_all(&packet).map(|()| stream)).ok());
     }
-    // A stalled node would read these CONNECTs after the next ones, and rightly count them as newer.
-    let api = site.cluster.api(node);
-    site.retry(move |_, _| http_get(api, "/health", TIMEOUT))?;
+    if !is_suspended {
+        // The node must read these CONNECTs during the cut, even on a busy machine.
+        let api = site.cluster.api(node);
+        site.retry(move |_, _| http_get(api, "/health", TIMEOUT))?;
+    }
     site.pass(Duration::from_secs(1))?;
     drop(abandoned);
 
@@ -76,10 +85,15 @@ pub(super) fn abandon_connects(site: &mut Site<'_>) -> io::Result<()> {
         devices.iter().try_for_each(|id| resume(mqtt, id, &filter)?.disconnect())?;
         publish(&mut Client::connect(mqtt, &Connect::clean(Level::V5, &filter))?, &filter, "acknowledged")
     })?;
-    // If the cut has ended by itself, a CONNECT may have succeeded before the next one, and its will is due.
+    // If the fault has ended by itself, a CONNECT may have succeeded before the next one, and its will is due.
     let were_delayed = site.victim().is_some();
     site.end_fault()?;
     site.until_healthy()?;
+    if is_suspended {
+        // This client is behind the abandoned ones in the accept queue.
+        let last = topic.clone();
+        site.retry(move |_, _| Client::connect(at, &Connect::clean(Level::V5, &last))?.disconnect())?;
+    }
     site.pass(Duration::from_secs(3))?;
 
     for id in ids {
