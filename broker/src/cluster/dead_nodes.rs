@@ -35,6 +35,10 @@ const ABSENCE_MAX: Duration = Duration::from_secs(300);
 /// off then, and a Raft group can heal sooner than gossip does.
 const GOSSIP_HEALS: Duration = Duration::from_secs(3);
 
+/// Time after an election in which a death may still follow from a suspicion that began during a cut. The death of a
+/// crashed leader is usually recorded later.
+const OLD_SUSPICION: Duration = Duration::from_millis(1200);
+
 /// Cleans up after crashed or restarted nodes until `stop`. A node without a cluster (`cluster` is `None`) cleans up
 /// after its own earlier runs.
 pub(crate) async fn run_dead_nodes(
@@ -54,8 +58,8 @@ pub(crate) async fn run_dead_nodes(
         let view = cluster.as_ref().zip(members.as_mut()).map(|(cluster, members)| {
             let members = Arc::clone(&members.borrow_and_update());
             let evicted = evicted(&members, &cluster.facts().borrow());
-            let just_elected = (elected.elapsed() < GOSSIP_HEALS * timing_factor).then_some(elected);
-            View { members, evicted, drops_absent: start.elapsed() > ABSENCE_MAX, just_elected }
+            let doubts_until = doubts_until(elected, Instant::now(), timing_factor);
+            View { members, evicted, drops_absent: start.elapsed() > ABSENCE_MAX, doubts_until }
         });
         // A standalone node that leads its stores finds everything in one search.
         let is_final = cluster.is_none() && led.routes && led.sessions;
@@ -85,6 +89,11 @@ pub(crate) async fn run_dead_nodes(
             () = sleep(if is_urgent { SEARCH_SOON } else { SEARCH_EVERY }) => {}
         }
     }
+}
+
+/// Returns the time up to which a leader doubts the deaths that it has recorded, or `None` once gossip has healed.
+fn doubts_until(elected: Instant, now: Instant, timing_factor: u32) -> Option<Instant> {
+    (now < elected + GOSSIP_HEALS * timing_factor).then_some(elected + OLD_SUSPICION * timing_factor)
 }
 
 /// Cleans up once in the Raft groups that this node leads. Returns false if stream workers could not be removed.
@@ -135,14 +144,14 @@ struct View {
     evicted: Vec<NodeRun>,
     /// Whether nodes that are not members of the cluster count as dead.
     drops_absent: bool,
-    /// Time at which this node last became a leader, unless [`GOSSIP_HEALS`] has passed since.
-    just_elected: Option<Instant>,
+    /// See [`doubts_until`].
+    doubts_until: Option<Instant>,
 }
 
 impl View {
     /// Returns whether a node has stayed away after all nodes were down. Membership does not list such a node.
     fn is_absent(&self, run: NodeRun) -> bool {
-        self.just_elected.is_none() && self.members.get(run.node).is_none()
+        self.doubts_until.is_none() && self.members.get(run.node).is_none()
     }
 
     fn is_dead(&self, run: NodeRun) -> bool {
@@ -151,7 +160,7 @@ impl View {
         };
         match member.state {
             MemberState::Dead(since) if member.run == run && !self.is_evicted(run) => {
-                self.just_elected.is_none_or(|elected| elected < since)
+                self.doubts_until.is_none_or(|until| until < since)
             }
             _ => self.members.is_gone(run),
         }
@@ -159,7 +168,7 @@ impl View {
 
     /// Returns whether a node may count as dead soon. Elections must then be noticed in time to precede that death.
     fn is_undecided(&self) -> bool {
-        self.just_elected.is_some() || self.members.nodes.values().any(|member| member.state == MemberState::Suspect)
+        self.doubts_until.is_some() || self.members.nodes.values().any(|member| member.state == MemberState::Suspect)
     }
 
     /// Returns whether a process that is dead or absent in this view is live in a newer list of members.
@@ -224,22 +233,26 @@ mod tests {
         Members { me: NodeId(1), nodes: [(run.node, member)].into() }
     }
 
-    fn view(state: MemberState, just_elected: Option<Instant>) -> View {
-        View { members: Arc::new(members(OTHER, state)), evicted: Vec::new(), drops_absent: true, just_elected }
+    fn view(state: MemberState, doubts_until: Option<Instant>) -> View {
+        View { members: Arc::new(members(OTHER, state)), evicted: Vec::new(), drops_absent: true, doubts_until }
     }
 
     #[test]
     fn a_new_leader_ignores_deaths_that_it_may_have_recorded_while_it_was_cut_off() {
-        let [before, elected, after] = [0, 1, 2].map(|secs| Instant::now() + Duration::from_secs(secs));
+        let start = Instant::now();
+        let [before, elected, soon, after, healed] =
+            [0, 1000, 1100, 2500, 4000].map(|ms| start + Duration::from_millis(ms));
+        let doubts = |now| doubts_until(elected, now, 1);
         let absent = NodeRun { node: NodeId(3), ..OTHER };
-        let mut new = view(MemberState::Dead(before), Some(elected));
+        let mut new = view(MemberState::Dead(before), doubts(soon));
         assert!(!new.is_dead(OTHER) && !new.is_dead(absent));
         assert!(new.is_dead(NodeRun { incarnation: Incarnation(1), ..OTHER }), "a restart is certain");
         new.evicted = vec![OTHER, absent];
         assert!(new.is_dead(OTHER) && new.is_dead(absent), "an eviction is certain");
-        assert!(view(MemberState::Left(before), Some(elected)).is_dead(OTHER));
-        assert!(view(MemberState::Dead(after), Some(elected)).is_dead(OTHER));
-        let settled = view(MemberState::Dead(before), None);
+        assert!(view(MemberState::Left(before), doubts(soon)).is_dead(OTHER));
+        assert!(!view(MemberState::Dead(soon), doubts(soon)).is_dead(OTHER), "the suspicion began in the cut");
+        assert!(view(MemberState::Dead(after), doubts(after)).is_dead(OTHER));
+        let settled = view(MemberState::Dead(before), doubts(healed));
         assert!(settled.is_dead(OTHER) && settled.is_dead(absent));
     }
 
