@@ -2,11 +2,13 @@
 
 use crate::WsStream;
 use crate::tls::records;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::io::retry_on_intr;
 use std::io::{self, IoSlice};
-use std::pin::{Pin, pin};
-use std::task::{Context, Poll, Waker};
+use std::pin::Pin;
+use std::task::{Context, Poll};
 use std::time::Duration;
-use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio_rustls::server::TlsStream;
 
@@ -54,9 +56,9 @@ impl Transport {
     /// Returns whether the socket reports that the peer has closed its sending side of the connection (TCP FIN).
     /// Earlier bytes may still be unread.
     pub fn is_closed_by_peer(&self) -> bool {
-        let ready = pin!(self.socket().ready(Interest::READABLE));
-        let ready = ready.poll(&mut Context::from_waker(Waker::noop()));
-        matches!(ready, Poll::Ready(Ok(ready)) if ready.is_read_closed())
+        // The event loop's last readiness may be seconds old if the process was suspended since.
+        let mut socket = [PollFd::new(self.socket(), PollFlags::RDHUP)];
+        retry_on_intr(|| poll(&mut socket, Some(&Timespec::default()))).is_ok_and(|ready| ready > 0)
     }
 
     /// Returns the underlying socket, for example to set an option or to wait until it is ready. Do not read from it or
@@ -142,5 +144,27 @@ impl AsyncWrite for Transport {
     /// socket.
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         delegate!(self, stream => stream.poll_shutdown(cx))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::io::Read;
+    use std::net::Shutdown;
+
+    #[tokio::test]
+    async fn a_close_is_seen_before_the_event_loop_has_run() {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let client = std::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+        let (mut server, _) = listener.accept().unwrap();
+        client.shutdown(Shutdown::Write).unwrap();
+        assert_eq!(server.read(&mut [0]).unwrap(), 0);
+        let transport = |stream: std::net::TcpStream| {
+            stream.set_nonblocking(true).unwrap();
+            Transport::Tcp(TcpStream::from_std(stream).unwrap())
+        };
+        let (server, client) = (transport(server), transport(client));
+        assert!(server.is_closed_by_peer() && !client.is_closed_by_peer());
     }
 }
