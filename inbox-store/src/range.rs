@@ -188,6 +188,7 @@ impl SessionRange {
                     sent_upto: 0,
                     retained_due: Vec::new(),
                     unfreed: 0..0,
+                    forgotten_upto: 0,
                     ended_subscriptions: 0,
                     leaving: Vec::new(),
                 });

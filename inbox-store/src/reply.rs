@@ -199,7 +199,8 @@ pub(crate) fn attached(attached: &Attached) -> Bytes {
         options.encode_to(&mut out);
     }
     // Nodes of earlier releases can't read the rest, and send no command that leads to it.
-    let has_last_fields = attached.ended_subscriptions > 0 || !attached.leaving.is_empty();
+    let has_last_fields =
+        attached.ended_subscriptions > 0 || attached.forgotten_upto > 0 || !attached.leaving.is_empty();
     if !attached.unfreed.is_empty() || !attached.retained_due.is_empty() || has_last_fields {
         match &attached.unfreed {
             none if none.is_empty() => out.put_u8(0),
@@ -218,6 +219,7 @@ pub(crate) fn attached(attached: &Attached) -> Bytes {
     }
     if has_last_fields {
         put_varint(&mut out, attached.ended_subscriptions);
+        put_varint(&mut out, attached.forgotten_upto);
         attached.leaving.iter().for_each(|seq| put_varint(&mut out, *seq));
     }
     out.into()
@@ -362,7 +364,7 @@ pub(crate) fn read_attached(reply: Bytes) -> Result<Attached, AttachError> {
             let index = |r: &mut Reader| r.varint().map(|index| usize::try_from(index).unwrap_or(usize::MAX));
             retained_due = read_list(&mut r, |r| Ok((index(r)?, subscription::read_after(r)?)))?;
         }
-        let ended_subscriptions = if r.is_empty() { 0 } else { r.varint()? };
+        let (ended_subscriptions, forgotten_upto) = if r.is_empty() { (0, 0) } else { (r.varint()?, r.varint()?) };
         let leaving = std::iter::from_fn(|| (!r.is_empty()).then(|| r.varint())).collect::<Result<_, _>>()?;
         let version = Some(version).filter(|version| version.attach > 0);
         Ok(Attached {
@@ -375,6 +377,7 @@ pub(crate) fn read_attached(reply: Bytes) -> Result<Attached, AttachError> {
             sent_upto,
             retained_due,
             unfreed,
+            forgotten_upto,
             ended_subscriptions,
             leaving,
         })
@@ -413,6 +416,7 @@ mod tests {
             sent_upto: 6,
             retained_due: vec![(0, None), (0, Some(base_types::TopicName::new("a/b").unwrap()))],
             unfreed: all_ids(4, 6),
+            forgotten_upto: 8,
             ended_subscriptions: 2,
             leaving: vec![4, 300],
         };

@@ -42,6 +42,7 @@ fn session(now: Instant) -> Session {
         sent_upto: 1,
         retained_due: Vec::new(),
         unfreed: 0..0,
+        forgotten_upto: 0,
         ended_subscriptions: 0,
         leaving: Vec::new(),
     };

@@ -354,6 +354,7 @@ impl Session {
                 puller: InboxReader::new(
                     attached.first_seq.max(1),
                     attached.sent_upto,
+                    attached.forgotten_upto,
                     limit,
                     settings.session_inbox_size,
                 ),

@@ -180,6 +180,9 @@ pub struct Attached {
     /// Message numbers whose packet ids the client may hold for QoS 2 messages that were lost or dropped.
     /// Unless the range is empty, a QoS 2 message from its start on must wait for [`Commit::freeing`].
     pub unfreed: Range<u64>,
+    /// Number below which queued messages may have been sent, although a restore or a recovery has lost the record of
+    /// it. They carry the DUP flag, but count as unsent in every other respect.
+    pub forgotten_upto: u64,
     /// Number of subscriptions of the client's previous session, if this connection has ended it. Always 0 while a node
     /// runs release 0.3.0.
     pub ended_subscriptions: u64,

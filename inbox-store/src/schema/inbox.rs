@@ -51,13 +51,15 @@ pub(crate) struct InboxRecord {
 }
 
 /// Packet ids that a client may hold for QoS 2 messages that its session has dropped, or has lost in a restore, an
-/// import or a recovery.
+/// import or a recovery, and the messages that it may have received before.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Rollback {
     /// Time of the range's last recovery that this record takes into account; 0 if there was none.
     pub(crate) recovered_at: u64,
     /// See [`inbox_api::Attached::unfreed`].
     pub(crate) unfreed: Range<u64>,
+    /// See [`inbox_api::Attached::forgotten_upto`].
+    pub(crate) forgotten_upto: u64,
     /// Number of connections in a row on which the client was asked in vain to free packet ids.
     pub(crate) unanswered: u8,
 }
@@ -197,7 +199,7 @@ pub(crate) fn encode(record: &InboxRecord) -> Vec<u8> {
         put_varint(&mut out, record.since);
     }
     if let Some(rollback) = &record.rollback {
-        for number in [rollback.recovered_at, rollback.unfreed.start, rollback.unfreed.end] {
+        for number in [rollback.recovered_at, rollback.unfreed.start, rollback.unfreed.end, rollback.forgotten_upto] {
             put_varint(&mut out, number);
         }
         out.put_u8(rollback.unanswered);
@@ -229,6 +231,7 @@ pub(crate) fn decode(value: Bytes) -> Result<InboxRecord, WireError> {
         _ => Some(Box::new(Rollback {
             recovered_at: r.varint()?,
             unfreed: r.varint()?..r.varint()?,
+            forgotten_upto: r.varint()?,
             unanswered: r.u8()?,
         })),
     };
@@ -269,7 +272,7 @@ mod tests {
             (attached, node, run, at) in any::<(bool, u64, u64, u64)>(),
             expiry_secs in any::<u32>(),
             (will_delay, since, hands_on, was_chosen, is_paused) in any::<(Option<u32>, u64, bool, bool, bool)>(),
-            rollback in any::<Option<(u64, u64, u64, u8)>>(),
+            rollback in any::<Option<(u64, u64, u64, u64, u8)>>(),
         ) -> InboxRecord {
             InboxRecord {
                 version: SessionVersion { incarnation, attach },
@@ -288,8 +291,8 @@ mod tests {
                 hands_on,
                 was_chosen,
                 is_paused,
-                rollback: rollback.map(|(recovered_at, start, end, unanswered)| {
-                    Box::new(Rollback { recovered_at, unfreed: start..end, unanswered })
+                rollback: rollback.map(|(recovered_at, start, end, forgotten_upto, unanswered)| {
+                    Box::new(Rollback { recovered_at, unfreed: start..end, forgotten_upto, unanswered })
                 }),
             }
         }

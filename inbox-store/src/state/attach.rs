@@ -63,6 +63,7 @@ impl State {
                 sent_upto: 0,
                 retained_due: Vec::new(),
                 unfreed: 0..0,
+                forgotten_upto: 0,
                 ended_subscriptions: 0,
                 leaving: Vec::new(),
             }));
@@ -156,6 +157,7 @@ impl State {
             subscriptions,
             retained_due,
             unfreed,
+            forgotten_upto: inbox.record.rollback.as_ref().filter(|_| is_stamped).map_or(0, |it| it.forgotten_upto),
             ended_subscriptions: if kept.is_none() { subscribed } else { 0 },
             leaving: inbox.leaving.seqs(),
             inbound: inbox.inbound.keys().copied().collect(),

@@ -48,7 +48,9 @@ impl Inbox {
         let unsent = self.queue.sent_upto.max(self.seqs.first()).min(self.seqs.next());
         let start = known.filter(|known| !known.unfreed.is_empty()).map_or(unsent, |it| it.unfreed.start.min(unsent));
         let unfreed = start..unsent + PACKET_IDS;
-        self.record.rollback = Some(Box::new(Rollback { recovered_at, unfreed, unanswered: 0 }));
+        // A lost commit may have raised `sent_upto` over any queued message. Only an import has an exact limit.
+        let forgotten_upto = if is_recovered || self.record.since == RESTORED { self.seqs.next() } else { 0 };
+        self.record.rollback = Some(Box::new(Rollback { recovered_at, unfreed, forgotten_upto, unanswered: 0 }));
         true
     }
 

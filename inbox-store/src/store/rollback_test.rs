@@ -239,3 +239,29 @@ async fn later_connections_free_the_packet_ids_of_dropped_messages_before_their_
     free(&node, version, Freeing::Upto(unfreed.end)).await;
     assert!(connect(&node, START.0).await.1.is_empty());
 }
+
+#[tokio::test]
+async fn messages_that_were_queued_before_a_lossy_recovery_may_have_been_sent() {
+    let (node, range) = Node::restricted(NEWEST_LOG_FORMAT);
+    let (version, _) = connect(&node, START.0).await;
+    queue(&node, version).await;
+    queue(&node, version).await;
+    let attach_at = |since| Attach { since, ..attach("c", 100) };
+    let before = node.store.attach(attach_at(START.0)).await.unwrap();
+    assert_eq!(before.forgotten_upto, 0);
+    let at = recover(&range);
+    for since in [at + 1, at + 2] {
+        let after = node.store.attach(attach_at(since)).await.unwrap();
+        assert_eq!((after.sent_upto, after.forgotten_upto), (before.sent_upto, 3));
+        queue(&node, version).await;
+    }
+}
+
+#[tokio::test]
+async fn a_restore_forgets_deliveries_but_an_import_does_not() {
+    for (is_restored, forgotten_upto) in [(true, 9), (false, 0)] {
+        let node = Node::new();
+        import(&node, is_restored).await;
+        assert_eq!(node.store.attach(attach("c", 100)).await.unwrap().forgotten_upto, forgotten_upto);
+    }
+}

@@ -192,7 +192,7 @@ impl Session {
                 continue;
             }
             let id = self.window.sent(seq, first_flight(qos));
-            self.sender.send(delivery, Some(id), dup, out);
+            self.sender.send(delivery, Some(id), dup || seq < puller.forgotten_upto, out);
         }
         for seq in puller.take_needless_answers(self.window.next()) {
             out.push(Action::Send(Packet::PubRel(Ack::new(packet_id_of(seq), ReasonCode::PacketIdentifierNotFound))));

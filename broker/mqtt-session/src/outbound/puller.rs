@@ -40,6 +40,8 @@ pub(crate) struct InboxReader {
     /// Sequence number below which messages are sent with the DUP flag, because an earlier connection may have sent
     /// them.
     pub(crate) dup_below: u64,
+    /// See [`inbox_api::Attached::forgotten_upto`].
+    pub(crate) forgotten_upto: u64,
     /// Limit for sending (`sent_upto`) that is saved in the stored session. Messages with lower sequence numbers may be
     /// sent.
     pub(crate) reserved: u64,
@@ -64,7 +66,7 @@ impl InboxReader {
     /// A full queue may drop old messages to make room for new ones. It never drops messages below the limit for
     /// sending (`sent_upto`), because they may have been sent. The reader therefore allows only a small part of a full
     /// queue to be sent before the next commit, so that the queue can drop the rest.
-    pub(crate) fn new(first_seq: u64, sent_upto: u64, window: u16, queue: u32) -> Self {
+    pub(crate) fn new(first_seq: u64, sent_upto: u64, forgotten_upto: u64, window: u16, queue: u32) -> Self {
         let sent_upto = sent_upto.max(first_seq);
         Self {
             from_seq: first_seq,
@@ -73,6 +75,7 @@ impl InboxReader {
             stirred: false,
             ready: VecDeque::new(),
             dup_below: sent_upto,
+            forgotten_upto,
             reserved: sent_upto,
             requested: sent_upto,
             ahead: u64::from(u32::from(window).min(queue / 8).max(1)),

@@ -155,6 +155,15 @@ fn a_reconnected_client_gets_pubrels_then_what_was_sent_again_then_the_rest() {
 }
 
 #[test]
+fn messages_whose_delivery_a_recovery_may_have_forgotten_carry_dup() {
+    let mut rig = Rig::persistent(Version::V5, Attached { forgotten_upto: 3, ..fresh_inbox() });
+    let entries = vec![entry(1, QoS::AtMostOnce), entry(2, QoS::AtLeastOnce), entry(3, QoS::AtLeastOnce)];
+    let (reserve, _) = commit(&rig.event(Event::Fetched(entries)));
+    let out = rig.event(Event::Committed(reserve.unwrap(), Ok(())));
+    assert_eq!(delivered(&out), [("m1".to_owned(), None, false), text(2, true), text(3, false)]);
+}
+
+#[test]
 fn inbound_ids_of_an_earlier_connection_are_still_known() {
     let attached = Attached { session_present: true, inbound: vec![id(5)], ..fresh_inbox() };
     let mut rig = Rig::persistent(Version::V4, attached);

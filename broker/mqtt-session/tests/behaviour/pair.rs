@@ -56,6 +56,7 @@ impl Inbox {
             sent_upto: self.sent_upto,
             retained_due: Vec::new(),
             unfreed: 0..0,
+            forgotten_upto: 0,
             ended_subscriptions: 0,
             leaving: Vec::new(),
         }

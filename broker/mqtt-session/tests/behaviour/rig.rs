@@ -146,6 +146,7 @@ pub fn nothing_attached() -> Attached {
         sent_upto: 1,
         retained_due: Vec::new(),
         unfreed: 0..0,
+        forgotten_upto: 0,
         ended_subscriptions: 0,
         leaving: Vec::new(),
     }
