@@ -10,12 +10,13 @@ use base_types::TenantId;
 use retain_store::api::{RetainError, RetainFuture};
 
 impl Node {
-    /// Returns whether the routes that were read before this call lead to no later tenant than that of `generation`.
+    /// Returns whether the routes that were read before this call lead to the tenant of `generation`.
     /// The replica has each deletion that preceded these routes, but it may not be in force yet.
     pub(crate) fn routes_belong_to(&self, tenant: &TenantId, generation: u32) -> bool {
         // The default tenant can't be deleted.
         let is_known = self.refresh_access_if_behind() || *tenant == self.tenants.default.id;
-        is_known && self.tenants.generation(tenant) <= generation
+        // The generation falls if a recovery that deleted the tenant is undone.
+        is_known && self.tenants.generation(tenant) == generation
     }
 
     /// Calls `propose`, which passes a message of `generation` to the retained message store, unless its tenant is

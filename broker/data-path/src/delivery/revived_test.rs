@@ -277,3 +277,13 @@ async fn connected_clients_get_messages_and_jobs_while_their_node_cannot_read_th
     drop(leaving);
     assert_eq!(staying.payload().await, "job");
 }
+
+#[tokio::test]
+async fn the_routes_of_an_earlier_tenant_are_foreign_once_its_deletion_is_undone() {
+    let cluster = Cluster::start(1).await;
+    let (node, tenant) = (&cluster.members[0].node, TenantId::default());
+    learn(node, 1);
+    assert!(node.routes_belong_to(&tenant, 1));
+    learn(node, 0);
+    assert!(!node.routes_belong_to(&tenant, 1));
+}

@@ -189,7 +189,7 @@ impl Node {
         let picked = self.pick_member(tenant, shared, message, tried);
         // Clients and other nodes compare the generation themselves, so only a queue needs readable tenants.
         let is_own = self.routes_belong_to(tenant, generation)
-            || !matches!(picked, Some(Picked::Inbox(_))) && self.tenants.generation(tenant) <= generation;
+            || !matches!(picked, Some(Picked::Inbox(_))) && self.tenants.generation(tenant) == generation;
         is_own && self.deliver_to_member(picked, tenant, shared, message, tried)
     }
 
