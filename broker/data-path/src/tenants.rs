@@ -146,7 +146,7 @@ impl Tenants {
 
     /// Returns a number that rises with each deletion of a tenant with this name. It is 0 until all nodes can read it
     /// in a batch.
-    pub(crate) fn generation(&self, id: &TenantId) -> u32 {
+    pub fn generation(&self, id: &TenantId) -> u32 {
         self.generations.load().get(id).copied().unwrap_or(0)
     }
 

@@ -19,9 +19,11 @@ impl Nodes {
         Ok(trace)
     }
 
-    /// Returns the time at which a tenant took over the name of a deleted one, whose events it must not see (P13).
+    /// Returns the time at which a tenant took over the name of a deleted one, whose events it must not see (P13). A
+    /// node that was cut off has served the deleted tenant until it learned of the deletion, which may be later.
     pub(super) fn reused_at(&self, tenant: &TenantId) -> u64 {
-        self.services.tenants.reused_at(tenant).map_or(0, |at| at.0)
+        let learned = self.node.events.forgotten_at(tenant).map_or(0, |at| at.0 + 1);
+        self.services.tenants.reused_at(tenant).map_or(0, |at| at.0.max(learned))
     }
 
     /// Limits a search to the time since [`Self::reused_at`].

@@ -9,6 +9,7 @@ use management::AskError;
 use management::words::shell;
 use metadata_store::{Draft, Key, Row, Scope, Table, View};
 use serde::{Deserialize, Serialize};
+use std::cell::Cell;
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 use stream_api::Stream;
@@ -106,9 +107,11 @@ pub(crate) fn record(draft: &mut Draft<'_>, tenant: &TenantId, counted: (&[Range
     draft.put(key, serde_json::to_string(&all).unwrap_or_default(), None);
 }
 
-/// Puts the records of all tenants into force. A damaged one locks its tenant, and removes nothing.
-fn apply(node: &Node, records: impl Iterator<Item = (TenantId, String)>) {
-    let (mut sessions, mut generations, mut damaged) = (HashMap::new(), HashMap::new(), HashSet::new());
+/// Puts the records of all tenants into force. A damaged one locks its tenant, and removes nothing. `is_start`
+/// says that these are the first records since the node started, so it has not served their deleted tenants.
+fn apply(node: &Node, records: impl Iterator<Item = (TenantId, String)>, is_start: bool) {
+    let (mut sessions, mut generations, mut damaged) =
+        (HashMap::new(), HashMap::<TenantId, u32>::new(), HashSet::new());
     for (tenant, value) in records {
         match serde_json::from_str::<Record>(&value) {
             Ok(record) => {
@@ -132,9 +135,14 @@ fn apply(node: &Node, records: impl Iterator<Item = (TenantId, String)>) {
     let is_any_damaged = !damaged.is_empty();
     let before = node.tenants.damaged_deletions.load_full();
     node.tenants.damaged_deletions.store(Arc::new(before.union(&damaged).cloned().collect()));
+    let newly_deleted: Vec<TenantId> = (generations.iter())
+        .filter(|(tenant, generation)| !is_start && **generation > node.tenants.generation(tenant))
+        .map(|(tenant, _)| tenant.clone())
+        .collect();
     let generations = Arc::new(generations);
     node.retain.set_generations(Arc::clone(&generations));
     let is_any_replaced = node.tenants.set_generations(&generations);
+    newly_deleted.iter().for_each(|tenant| node.forget_deleted(tenant));
     node.inbox.streams().set_generations(generations);
     node.tenants.deleted.store(Arc::new(sessions));
     node.tenants.damaged_deletions.store(Arc::new(damaged));
@@ -146,12 +154,14 @@ fn apply(node: &Node, records: impl Iterator<Item = (TenantId, String)>) {
 /// Keeps the records in force on this node. Call it before the settings are watched, which enable a tenant again.
 pub(super) fn serve(view: &Arc<View>, node: &Arc<Node>) {
     let (weak_view, weak_node) = (Arc::downgrade(view), Arc::downgrade(node));
+    let is_first = Cell::new(true);
     view.watch(Table::Deletions, move |changes| {
+        let is_start = is_first.replace(false);
         if changes.iter().any(|change| is_record(&change.key))
             && let Some((view, node)) = weak_view.upgrade().zip(weak_node.upgrade())
         {
             let rows = view.cached(&Scope::Table(Table::Deletions)).into_iter();
-            apply(&node, rows.filter(|(key, _)| is_record(key)).map(|(key, row)| (key.tenant, row.value)));
+            apply(&node, rows.filter(|(key, _)| is_record(key)).map(|(key, row)| (key.tenant, row.value)), is_start);
         }
     });
 }
@@ -161,8 +171,11 @@ mod tests {
     use super::*;
     use crate::services::streams::StreamService;
     use base_types::{QoS, TopicFilter};
+    use hermod_data_path::tenants::usage::Traffic;
     use hermod_data_path::testing::{Cluster, Device, clean, publish, until};
+    use management::model::{EventKind, TraceSearch};
     use mqtt_codec::{Packet, Publish, ReasonCode, Version};
+    use std::time::Duration;
     use stream_api::Wanted;
 
     /// Returns a node on which the default tenant has a retained message and the stream `orders`.
@@ -183,7 +196,7 @@ mod tests {
     }
 
     fn apply_one(node: &Node, value: &str) {
-        apply(node, [(TenantId::default(), value.to_owned())].into_iter());
+        apply(node, [(TenantId::default(), value.to_owned())].into_iter(), false);
     }
 
     #[tokio::test]
@@ -204,6 +217,56 @@ mod tests {
         apply_one(&cluster.members[0].node, r#"{"sessions":{},"generation":1}"#);
         let end = device.answer().await;
         assert!(matches!(&end, Some(Packet::Disconnect(it)) if it.reason_code == ReasonCode::NotAuthorized), "{end:?}");
+    }
+
+    #[tokio::test]
+    async fn a_later_tenant_sees_no_topics_steps_totals_or_clients_of_one_whose_deletion_a_node_has_missed() {
+        let cluster = Cluster::start(1).await;
+        let (node, id, second) = (&cluster.members[0].node, TenantId::default(), Duration::from_secs(1));
+        let trace = |after: Option<String>| {
+            let search = TraceSearch { client: Some("old".to_owned()), topic: None, after };
+            node.trace.ask(&id, &search, node.clock.now() + Duration::from_secs(3600)).unwrap()
+        };
+        let after = trace(None).next;
+        let seen = || {
+            let received = node.tenants.default.complete_census(second).1[Traffic::Received];
+            let (traffic, unheard) = (node.events.traffic.topics(&id), node.events.unheard.topics(Some(&id)));
+            [!trace(Some(after.clone())).steps.is_empty(), !traffic.is_empty(), !unheard.is_empty(), received > 0]
+        };
+        let mut old = cluster.connect(0, clean(Version::V5, "old")).await;
+        old.publish(publish("old/topic", "old", QoS::AtLeastOnce, 1)).await;
+        until("the topic is sampled", || !node.events.unheard.topics(Some(&id)).is_empty()).await;
+        node.events.traffic.turn_over(second);
+        until("all is recorded", || seen() == [true; 4]).await;
+
+        apply_one(node, r#"{"sessions":{},"generation":1}"#);
+        assert_eq!(seen(), [false; 4]);
+        assert!(node.events.forgotten_at(&id).is_some());
+    }
+
+    #[tokio::test]
+    async fn the_disconnection_of_a_deleted_tenants_client_is_an_event_of_no_tenant() {
+        let cluster = Cluster::start(1).await;
+        let node = &cluster.members[0].node;
+        let mut events = node.events.listen();
+        let _old = cluster.connect(0, clean(Version::V5, "old")).await;
+        apply_one(node, r#"{"sessions":{},"generation":1}"#);
+        loop {
+            let news = events.recv().await.unwrap();
+            if news.event == EventKind::Disconnected {
+                return assert!(!news.has_tenant);
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn a_restart_hides_no_events_of_a_later_tenant() {
+        let cluster = Cluster::start(1).await;
+        let node = &cluster.members[0].node;
+        for is_start in [true, false] {
+            apply(node, [(TenantId::default(), r#"{"sessions":{},"generation":1}"#.to_owned())].into_iter(), is_start);
+            assert!(node.events.forgotten_at(&TenantId::default()).is_none());
+        }
     }
 
     #[tokio::test]

@@ -38,6 +38,8 @@ struct Loss {
 #[derive(Debug, Default)]
 pub(super) struct Losses {
     logged: HashMap<(ClientKey, &'static str), Loss>,
+    /// Time of the last report, in milliseconds since 1970.
+    reported_at: u64,
 }
 
 impl Losses {
@@ -45,8 +47,14 @@ impl Losses {
     /// event for each client and cause. Also logs the lost messages, at most once a minute for each client and cause.
     pub(super) fn report(&mut self, node: &Node) {
         let now = Instant::now();
-        let of_sessions = node.inbox.take_losses().into_iter();
-        let of_sessions = of_sessions.map(|(inbox, cause, count)| Counted {
+        let since = std::mem::replace(&mut self.reported_at, node.calendar.wall().0);
+        // The store's counts may be those of a tenant that was deleted since, so only the log gets them (P13).
+        let (of_deleted, of_sessions): (Vec<_>, Vec<_>) = (node.inbox.take_losses().into_iter())
+            .partition(|(inbox, ..)| node.events.forgotten_at(&inbox.tenant).is_some_and(|at| at.0 >= since));
+        for (inbox, cause, count) in of_deleted {
+            self.add(now, inbox, cause.name(), count);
+        }
+        let of_sessions = of_sessions.into_iter().map(|(inbox, cause, count)| Counted {
             client: inbox,
             cause: cause.name(),
             count,

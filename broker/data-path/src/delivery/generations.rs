@@ -10,6 +10,18 @@ use base_types::TenantId;
 use retain_store::api::{RetainError, RetainFuture};
 
 impl Node {
+    /// Clears or hides all that this node has recorded about a deleted tenant, and that the tokens or clients of a later
+    /// one with its name could see. Call it once the new generation is in force, so that the old clients add nothing.
+    pub fn forget_deleted(&self, tenant: &TenantId) {
+        self.events.forget(tenant, self.calendar.wall());
+        self.trace.forget(tenant);
+        self.queues.forget(tenant);
+        if let Some(tenant) = self.tenants.known(tenant) {
+            tenant.meter.restart_totals();
+            tenant.forget_refusals();
+        }
+    }
+
     /// Returns whether the routes that were read before this call lead to the tenant of `generation`.
     /// The replica has each deletion that preceded these routes, but it may not be in force yet.
     pub(crate) fn routes_belong_to(&self, tenant: &TenantId, generation: u32) -> bool {

@@ -51,6 +51,8 @@ pub struct Events {
     /// Topics whose messages nobody receives.
     pub unheard: Unheard,
     pub traffic: Traffic,
+    /// See [`Self::forgotten_at`].
+    forgotten: Mutex<HashMap<TenantId, WallMs>>,
 }
 
 /// An event that has just been recorded.
@@ -109,8 +111,8 @@ pub struct EventClient<'a> {
 
 impl Default for Events {
     fn default() -> Self {
-        let (node, kept, dropped, denied, unheard, traffic) = Default::default();
-        Self { node, kept, news: broadcast::Sender::new(LISTENER_QUEUE), dropped, denied, unheard, traffic }
+        let (node, kept, dropped, denied, unheard, traffic, forgotten) = Default::default();
+        Self { node, kept, news: broadcast::Sender::new(LISTENER_QUEUE), dropped, denied, unheard, traffic, forgotten }
     }
 }
 
@@ -208,6 +210,21 @@ impl Events {
         }
         // Sending fails if no task receives events.
         drop(self.news.send(News { event, has_tenant }));
+    }
+
+    /// Forgets the topics of a deleted tenant, and its counts that are no events yet. The events stay for operators.
+    pub(crate) fn forget(&self, tenant: &TenantId, now: WallMs) {
+        self.forgotten.lock().insert(tenant.detached(), now);
+        for tally in [&self.dropped, &self.denied] {
+            tally.0.lock().retain(|(client, _), _| client.tenant != *tenant);
+        }
+        self.unheard.forget(tenant);
+        self.traffic.forget(tenant);
+    }
+
+    /// Returns the time at which this node learned of a tenant's last deletion, unless that was before its start.
+    pub fn forgotten_at(&self, tenant: &TenantId) -> Option<WallMs> {
+        self.forgotten.lock().get(tenant).copied()
     }
 
     /// Returns a receiver for events that are recorded from now on.

@@ -2,7 +2,7 @@
 
 use super::events::{Events, other_tenant};
 use arc_swap::ArcSwap;
-use base_types::{ClientKey, WallMs};
+use base_types::{ClientKey, TenantId, WallMs};
 use inbox_api::QueueFill;
 use management::model::{Alarm, Event, EventKind, WaitingQueue};
 use management::words::{CLIENT_ID_MAX, count, duration, end_session_command, list, shell};
@@ -35,7 +35,7 @@ const DROPS_FROM: u64 = 90;
 #[derive(Debug, Default)]
 pub struct Queues(ArcSwap<Report>);
 
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct Report {
     /// Queues that are worth a warning, the most urgent ones first.
     pub named: Vec<WaitingQueue>,
@@ -51,6 +51,16 @@ pub struct Report {
 impl Queues {
     pub fn report(&self) -> Arc<Report> {
         self.0.load_full()
+    }
+
+    /// Stops naming the queues of a deleted tenant, without waiting for the next update.
+    pub(crate) fn forget(&self, tenant: &TenantId) {
+        let tenant = other_tenant(tenant);
+        self.0.rcu(|before| {
+            let mut report = Report::clone(before);
+            report.named.retain(|queue| queue.tenant != tenant);
+            report
+        });
     }
 
     /// Compares the queues with their earlier state, and looks for dropped messages in the `events`. `dropped` counts

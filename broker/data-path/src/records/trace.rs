@@ -235,6 +235,16 @@ impl Trace {
 
     /// Ends the traces whose steps nobody has requested for some time.
     pub fn end_old(&self, now: Instant) {
+        self.end(|_, until| until <= now);
+    }
+
+    /// Ends the traces of a deleted tenant.
+    pub(crate) fn forget(&self, tenant: &TenantId) {
+        self.end(|of, _| of == tenant);
+    }
+
+    /// Ends the traces that `ends` selects by their tenant and their deadline.
+    fn end(&self, ends: impl Fn(&TenantId, Instant) -> bool) {
         if !self.is_on() {
             return;
         }
@@ -242,7 +252,7 @@ impl Trace {
         let before = watched.len();
         watched.retain(|trace| {
             let mut recorded = trace.recorded.lock();
-            let goes_on = recorded.until > now;
+            let goes_on = !ends(&trace.tenant, recorded.until);
             if !goes_on {
                 // Threads keep their old list of traces, and so this trace, until a later step shows them the new list.
                 recorded.steps = VecDeque::new();

@@ -81,6 +81,10 @@ impl Unheard {
         topics.insert(name, topic);
     }
 
+    pub(super) fn forget(&self, tenant: &TenantId) {
+        self.0.lock().remove(tenant);
+    }
+
     /// Returns the topics with the most messages, beginning with the largest number. Without a tenant, returns those of
     /// all tenants.
     pub fn topics(&self, tenant: Option<&TenantId>) -> Vec<UnheardTopic> {
@@ -113,8 +117,15 @@ pub struct Traffic {
 impl Traffic {
     /// Ends a period of this length.
     pub fn turn_over(&self, length: Duration) {
+        // The lock keeps `forget` from missing the counts while they move.
+        let mut last = self.last.lock();
         let counts = std::mem::take(&mut *self.current.0.lock());
-        *self.last.lock() = (Unheard(Mutex::new(counts)), length);
+        *last = (Unheard(Mutex::new(counts)), length);
+    }
+
+    pub(super) fn forget(&self, tenant: &TenantId) {
+        self.current.forget(tenant);
+        self.last.lock().0.forget(tenant);
     }
 
     /// Returns the busiest topics of a tenant in the last period.

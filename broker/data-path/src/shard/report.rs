@@ -56,13 +56,13 @@ impl Conn {
     #[cold]
     fn is_in(&self, trace: &Trace) -> bool {
         // The tenant of the client is known after the login.
-        trace.concerns(&self.report.interest, self.identity.key().as_ref())
+        !self.identity.is_of_deleted_tenant() && trace.concerns(&self.report.interest, self.identity.key().as_ref())
     }
 
     pub(super) fn who(&self) -> EventClient<'_> {
         let is_logged_in = self.identity.accepted.is_some() || self.identity.principal.is_some();
         EventClient {
-            tenant: is_logged_in.then_some(&self.identity.tenant.id),
+            tenant: (is_logged_in && !self.identity.is_of_deleted_tenant()).then_some(&self.identity.tenant.id),
             client: self.session.client_id(),
             user: &self.identity.user,
             address: Some(self.peer.addr),
@@ -149,7 +149,8 @@ impl Shard {
         let text = format!("{end}: {reason}");
         let who = conn.who();
         // The administrator of a tenant sees the wrong passwords of its users.
-        let named = if who.tenant.is_none() { self.node.access.tenant_of_login(who.user) } else { None };
+        let is_unknown = who.tenant.is_none() && !conn.identity.is_of_deleted_tenant();
+        let named = if is_unknown { self.node.access.tenant_of_login(who.user) } else { None };
         let who = EventClient { tenant: who.tenant.or(named.as_ref()), ..who };
         self.node.events.record_client(self.node.calendar.wall(), event, who, cause, 1, text);
     }
@@ -223,6 +224,9 @@ impl Shard {
     /// Counts and reports messages that did not reach the client of a connection.
     pub(super) fn report_dropped(&self, conn: &Conn, cause: &'static str, count: u64) {
         self.count_dropped(cause, count);
+        if conn.identity.is_of_deleted_tenant() {
+            return;
+        }
         conn.identity.tenant.meter.of_shard(self.index).dropped.add(count);
         if self.node.trace.is_on() {
             let (client, wall) = (conn.session.client_id(), self.node.clock.wall());

@@ -294,6 +294,10 @@ impl Tenant {
         Some(*count - reported.replace((*count, now)).map_or(0, |(before, _)| before))
     }
 
+    pub(crate) fn forget_refusals(&self) {
+        self.limits.refusals.lock().fill(Refusals::default());
+    }
+
     pub fn refusals(&self, shortage: Shortage) -> u64 {
         self.limits.refusals.lock()[shortage.index()].count
     }

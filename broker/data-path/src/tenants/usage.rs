@@ -173,6 +173,8 @@ pub struct Tally {
     /// Counters of the last census that are in `own` only as rates.
     connects: u64,
     read_bytes: u64,
+    /// Part of the [totals](Meter::totals) that belongs to deleted tenants with this name.
+    of_deleted: Figures,
 }
 
 impl Tally {
@@ -216,6 +218,25 @@ impl Meter {
         self.shards.iter().map(|shard| counter(shard).get()).sum()
     }
 
+    /// Returns the counters that a census reports as totals.
+    fn totals(&self) -> [(Traffic, u64); 5] {
+        [
+            (Traffic::Received, self.sum(|it| &it.received)),
+            (Traffic::ReceivedBytes, self.sum(|it| &it.received_bytes)),
+            (Traffic::Sent, self.sum(|it| &it.sent)),
+            (Traffic::SentBytes, self.sum(|it| &it.sent_bytes)),
+            (Traffic::Dropped, self.sum(|it| &it.dropped)),
+        ]
+    }
+
+    /// Lets the totals of the next census begin at 0. The counters stay, because only their shards may change them.
+    pub(crate) fn restart_totals(&self) {
+        let mut tally = self.tally();
+        for (figure, total) in self.totals() {
+            tally.of_deleted[figure] = total;
+        }
+    }
+
     pub fn tally(&self) -> MutexGuard<'_, Tally> {
         self.tally.lock()
     }
@@ -243,11 +264,10 @@ impl Tenant {
         own[Quota::Connections] = self.connections_here();
         own[Quota::ConnectRate] = rate(connects, tally.connects);
         own[Quota::InboundRate] = rate(read_bytes, tally.read_bytes);
-        own[Traffic::Received] = meter.sum(|it| &it.received);
-        own[Traffic::ReceivedBytes] = meter.sum(|it| &it.received_bytes);
-        own[Traffic::Sent] = meter.sum(|it| &it.sent);
-        own[Traffic::SentBytes] = meter.sum(|it| &it.sent_bytes);
-        own[Traffic::Dropped] = meter.sum(|it| &it.dropped);
+        let of_deleted = tally.of_deleted;
+        for (figure, total) in meter.totals() {
+            own[figure] = total.saturating_sub(of_deleted[figure]);
+        }
         own[Traffic::ReceivedPerSecond] = rate(own[Traffic::Received], tally.own[Traffic::Received]);
         own[Traffic::SentPerSecond] = rate(own[Traffic::Sent], tally.own[Traffic::Sent]);
 
@@ -260,7 +280,7 @@ impl Tenant {
             STORED.into_iter().for_each(|quota| all[quota] = all[quota].min(tally.all[quota]));
         }
         let is_same = !has_changed && all == tally.all;
-        *tally = Tally { own, others, all, connects, read_bytes, ..Tally::default() };
+        *tally = Tally { own, others, all, connects, read_bytes, of_deleted, ..Tally::default() };
         self.forget_granted();
         if !is_same {
             self.update_limits(&tally);
