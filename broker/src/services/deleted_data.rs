@@ -139,9 +139,12 @@ fn apply(node: &Node, records: impl Iterator<Item = (TenantId, String)>, is_star
         .filter(|(tenant, generation)| !is_start && **generation > node.tenants.generation(tenant))
         .map(|(tenant, _)| tenant.clone())
         .collect();
+    // The clients of a tenant with a damaged record must not seem to belong to another one, or they lose their wills.
+    let last_known = damaged.iter().map(|tenant| (tenant.clone(), node.tenants.generation(tenant)));
+    let of_clients: HashMap<_, _> = generations.clone().into_iter().chain(last_known).collect();
     let generations = Arc::new(generations);
     node.retain.set_generations(Arc::clone(&generations));
-    let is_any_replaced = node.tenants.set_generations(&generations);
+    let is_any_replaced = node.tenants.set_generations(&Arc::new(of_clients));
     newly_deleted.iter().for_each(|tenant| node.forget_deleted(tenant));
     node.inbox.streams().set_generations(generations);
     node.tenants.deleted.store(Arc::new(sessions));
@@ -267,6 +270,15 @@ mod tests {
             apply(node, [(TenantId::default(), r#"{"sessions":{},"generation":1}"#.to_owned())].into_iter(), is_start);
             assert!(node.events.forgotten_at(&TenantId::default()).is_none());
         }
+    }
+
+    #[tokio::test]
+    async fn a_damaged_record_keeps_the_generation_of_its_clients() {
+        let cluster = Cluster::start(1).await;
+        let node = &cluster.members[0].node;
+        apply_one(node, r#"{"sessions":{},"generation":1}"#);
+        apply_one(node, "");
+        assert_eq!(node.tenants.generation(&TenantId::default()), 1);
     }
 
     #[tokio::test]
