@@ -144,8 +144,8 @@ impl Tenants {
         if *id == self.default.id { self.default.settings() } else { self.find(id).settings() }
     }
 
-    /// Returns a number that rises with each deletion of a tenant with this name. It is 0 until all nodes can read it
-    /// in a batch.
+    /// Returns a number that rises with each deletion of a tenant with this name, and falls if one is lost. It is 0
+    /// until all nodes can read it in a batch.
     pub fn generation(&self, id: &TenantId) -> u32 {
         self.generations.load().get(id).copied().unwrap_or(0)
     }

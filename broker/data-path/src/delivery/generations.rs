@@ -1,7 +1,7 @@
 //! Keeps a message within the generation of its publisher, because a tenant's name can be reused (P13).
 //!
 //! A message takes its generation from its [permit](super::gate::Permit). A node routes it, or accepts it from another
-//! node, only while that is the present generation, and delivers nothing to a connection of an earlier one. See
+//! node, only while that is the present generation, and delivers nothing to a connection of another one. See
 //! `docs/decisions/deleted-tenants.md`.
 
 use super::node::Node;
@@ -31,16 +31,21 @@ impl Node {
         is_known && self.tenants.generation(tenant) == generation
     }
 
-    /// Calls `propose`, which passes a message of `generation` to the retained message store, unless its tenant is
-    /// deleted. The store labels the message with the latest generation that it knows. If that is a later one, only the
-    /// route store can tell whether the deletion has taken effect, or was interrupted or lost.
+    /// Returns whether both the route store and the retained message store are in `generation` on this node.
+    pub(crate) fn is_only_generation(&self, tenant: &TenantId, generation: u32) -> bool {
+        self.tenants.generation(tenant) == generation && self.retain.generation(tenant) == generation
+    }
+
+    /// Calls `propose`, which passes a message of `generation` to the retained message store, if that is the present
+    /// one. The store labels the message with the latest generation that it knows. If that is another one, only the
+    /// route store can tell whether a deletion has taken effect, or was interrupted or lost.
     pub(crate) async fn retain_in(
         &self,
         tenant: &TenantId,
         generation: u32,
         propose: impl FnOnce() -> RetainFuture,
     ) -> RetainFuture {
-        let is_live = self.retain.generation(tenant) <= generation
+        let is_live = self.is_only_generation(tenant, generation)
             || self.confirm_routes().await.is_ok()
                 && self.routes_belong_to(tenant, generation)
                 && self.tenants.settings(tenant).enabled;

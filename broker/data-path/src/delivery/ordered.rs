@@ -60,7 +60,7 @@ impl Held {
         let keys = [topic, message.publisher.as_ref().map_or(topic, |client| OrderKey::of_publisher(tenant, client))];
         let behind = node.other_nodes.with_unconfirmed(topic);
         let earlier: Vec<_> = keys.iter().filter_map(|key| self.last.get(key).cloned()).collect();
-        if behind.is_empty() && earlier.is_empty() && node.retain.generation(tenant) <= generation {
+        if behind.is_empty() && earlier.is_empty() && node.is_only_generation(tenant, generation) {
             return node.retain.publish_late(tenant, message, from, waited);
         }
         let (node, tenant, sent) = (Arc::clone(node), tenant.clone(), CancellationToken::new());

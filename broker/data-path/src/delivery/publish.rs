@@ -151,7 +151,7 @@ impl Node {
     ///
     /// # Errors
     /// Fails if the message needs space on a full disk. A message with QoS 0 is not refused: it reaches only the
-    /// connected receivers then. Also fails if the receivers may belong to a later tenant than the publisher.
+    /// connected receivers then. Also fails if the receivers may belong to another tenant than the publisher.
     pub(crate) fn publish(
         self: &Arc<Self>,
         permit: &Permit,
@@ -161,6 +161,10 @@ impl Node {
     ) -> Result<Dispatched, Refused> {
         let Publication { message, source, waited, path, reach, .. } = publication;
         let (tenant, generation) = (&publication.tenant.id, permit.generation());
+        if publication.tenant.generation() != generation {
+            receivers.postponed = Postponed::default();
+            return Err(Refused::TenantDeleted);
+        }
 
         // Keep the order: earlier messages of the publisher leave first. Under the lock, the stores of the retained
         // messages and of the persistent sessions get the messages of this node in the same order.
@@ -183,7 +187,7 @@ impl Node {
             && !self.routes_belong_to(tenant, generation)
             && !matches!(reach, Reach::Rest(_) | Reach::Others);
         let is_retried = message.qos > QoS::AtMostOnce || publication.origin != Origin::None;
-        if publication.tenant.generation() > generation || is_doubtful && is_retried {
+        if publication.tenant.generation() != generation || is_doubtful && is_retried {
             receivers.postponed = Postponed::default();
             return Err(Refused::TenantDeleted);
         }

@@ -9,7 +9,7 @@ use base_kv_api::RangeId;
 use base_types::{QoS, TenantId, TopicName};
 use bytes::Bytes;
 use mqtt_auth::{Access, AccessConfig, Answer, ConnectInfo, Grant, Provider};
-use mqtt_codec::{Connect, Packet, Publish, Version, Will};
+use mqtt_codec::{Connect, Packet, Publish, ReasonCode, Version, Will};
 use retain_store::RetainConfig;
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -232,15 +232,41 @@ async fn the_unacknowledged_job_of_a_deleted_tenant_reaches_no_worker_of_the_lat
 }
 
 #[tokio::test]
-async fn clients_stay_in_touch_when_a_recovery_lowers_their_generation() {
-    let cluster = Cluster::start(2).await;
-    cluster.members.iter().for_each(|member| learn(&member.node, 1));
+async fn a_client_from_before_a_lost_deletion_gets_and_publishes_nothing_and_is_told_to_retry() {
+    let cluster = Cluster::start(1).await;
+    let node = &cluster.members[0].node;
+    learn(node, 1);
     let mut publisher = cluster.connect(0, clean(Version::V5, "publisher")).await;
-    let mut subscriber = cluster.connect(1, clean(Version::V5, "subscriber")).await;
-    subscriber.subscribe("a", QoS::AtLeastOnce).await;
-    cluster.members.iter().for_each(|member| learn(&member.node, 0));
-    publisher.publish(publish("a", "own", QoS::AtLeastOnce, 1)).await;
-    assert_eq!(subscriber.payload().await, "own");
+    let mut subscriber = cluster.connect(0, clean(Version::V5, "subscriber")).await;
+    subscriber.subscribe("b", QoS::AtLeastOnce).await;
+    learn(node, 0);
+    let mut present = cluster.connect(0, clean(Version::V5, "present")).await;
+    present.subscribe("a", QoS::AtLeastOnce).await;
+
+    publisher.send(Packet::Publish(Publish { retain: true, ..publish("a", "stale", QoS::AtLeastOnce, 1) })).await;
+    assert!(publisher.answer().await.is_some());
+    let mut own = cluster.connect(0, clean(Version::V5, "own")).await;
+    own.publish(publish("a", "own", QoS::AtLeastOnce, 1)).await;
+    assert_eq!(present.payload().await, "own");
+    assert_eq!(node.retain.topic_count(), 0);
+
+    own.publish(publish("b", "secret", QoS::AtLeastOnce, 2)).await;
+    until_dropped(node, counters::TENANT_DISABLED).await;
+    node.recheck_access();
+    let end = subscriber.answer().await;
+    assert!(matches!(&end, Some(Packet::Disconnect(it)) if it.reason_code == ReasonCode::ServerBusy), "{end:?}");
+}
+
+#[tokio::test]
+async fn a_message_that_waited_while_a_deletion_was_lost_is_not_retained() {
+    // The retained message store keeps the later generation if its replica has entered it.
+    for of_store in [0, 1] {
+        let cluster = Cluster::start(1).await;
+        let (node, tenant) = (&cluster.members[0].node, TenantId::default());
+        node.retain.set_generations(Arc::new(HashMap::from([(tenant.clone(), of_store)])));
+        let proposed = node.retain_in(&tenant, 1, || Box::pin(std::future::ready(Ok(())))).await;
+        assert!(proposed.await.is_err(), "{of_store}");
+    }
 }
 
 /// Provider that puts all clients into a tenant that can be deleted.

@@ -56,6 +56,8 @@ pub(crate) enum Reason {
     TenantDisabled,
     /// The record of an earlier deletion of the client's tenant can't be read.
     DamagedDeletion,
+    /// The client has logged in after a deletion of its tenant that is now lost or undone.
+    LostDeletion,
     /// Other nodes serve the tenant of the client.
     OtherGroup,
     /// The session of the client id belongs to another user.
@@ -101,6 +103,7 @@ impl Reason {
             Self::Quota { text, .. } => text,
             Self::TenantDisabled => "the tenant of the client is disabled",
             Self::DamagedDeletion => "the deletion record of the client's tenant is damaged",
+            Self::LostDeletion => "an earlier deletion of the client's tenant was lost or undone",
             Self::OtherGroup => "the tenant of the client has another group of nodes than this node",
             Self::OtherUser => "the session of this client id belongs to another user",
         }
@@ -131,6 +134,7 @@ impl Reason {
             | Self::Condition(_)
             | Self::IdOfBridge
             | Self::DamagedDeletion
+            | Self::LostDeletion
             | Self::Banned(_) => None,
         }
     }

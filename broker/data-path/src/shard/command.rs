@@ -217,6 +217,11 @@ impl Shard {
             return Some(ReasonCode::NotAuthorized);
         }
         if conn.is_open() && conn.identity.principal.is_some() && conn.identity.has_lost_tenant() {
+            // The client's credentials may still be valid, so it should retry.
+            if conn.identity.generation() > conn.identity.tenant.generation() {
+                conn.report.refusal = Some(Reason::LostDeletion);
+                return Some(ReasonCode::ServerBusy);
+            }
             conn.report.refusal = Some(Reason::TenantDisabled);
             return Some(ReasonCode::NotAuthorized);
         }

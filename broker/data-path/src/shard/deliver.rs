@@ -129,7 +129,7 @@ impl Shard {
         frames: &mut Frames,
     ) {
         let mut conn_ref = conn.borrow_mut();
-        if conn_ref.identity.is_of_deleted_tenant() {
+        if conn_ref.identity.is_of_other_generation() {
             return self.count_dropped(counters::TENANT_DISABLED, 1);
         }
         if !conn_ref.identity.may_receive(&self.node.access, &message.topic) {

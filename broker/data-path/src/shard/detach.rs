@@ -68,7 +68,7 @@ impl Shard {
             let generation = conn.identity.generation();
             conn.rare().shares.leave(&self.node, generation, &unfinished);
         }
-        if conn.identity.is_of_deleted_tenant() {
+        if conn.identity.is_of_other_generation() {
             self.discard_withheld(conn.me);
         }
         let (me, node) = (conn.me, Arc::clone(&self.node));
@@ -145,6 +145,10 @@ impl Shard {
     fn authorize_will(&self, conn: &mut Conn, fate: WillFate) -> WillFate {
         let target = conn.rare.as_mut().and_then(|rare| rare.will_target.take());
         let Some(WillTarget { topic, qos, retain, .. }) = target else { return fate };
+        // A stored will records no generation, so it would reach the present tenant.
+        if conn.identity.is_of_other_generation() {
+            return WillFate::Discard;
+        }
         let allows = |rights: &Permissions| rights.may_publish(&topic, qos, retain);
         if matches!(fate, WillFate::Discard) || allows(conn.identity.permissions(&self.node.access)) {
             return fate;

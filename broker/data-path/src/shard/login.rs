@@ -101,19 +101,19 @@ impl Identity {
     /// Returns whether the client's tenant has been disabled or deleted since the login, even if it is enabled again.
     /// A node that was cut off can learn of a deletion and a reuse at once, so that only the generation changes.
     pub(super) fn has_lost_tenant(&self) -> bool {
-        !self.tenant.settings().enabled || self.tenant.reopenings() != self.reopenings || self.is_of_deleted_tenant()
+        !self.tenant.settings().enabled || self.tenant.reopenings() != self.reopenings || self.is_of_other_generation()
     }
 
-    /// Returns whether the client's tenant has been deleted since the login.
+    /// Returns whether the client's tenant has been deleted since the login, or the deletion before it is lost.
     #[inline]
-    pub(super) fn is_of_deleted_tenant(&self) -> bool {
-        self.tenant.generation() > self.generation
+    pub(super) fn is_of_other_generation(&self) -> bool {
+        self.tenant.generation() != self.generation
     }
 
-    /// Returns the generation of the client's messages. It falls with that of the tenant if a deletion is lost.
+    /// Returns the generation in which the client has logged in.
     #[inline]
     pub(super) fn generation(&self) -> u32 {
-        self.generation.min(self.tenant.generation())
+        self.generation
     }
 
     /// Returns the current permissions of the client. Compiles them again if a rule may have changed.

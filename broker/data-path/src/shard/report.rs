@@ -56,13 +56,13 @@ impl Conn {
     #[cold]
     fn is_in(&self, trace: &Trace) -> bool {
         // The tenant of the client is known after the login.
-        !self.identity.is_of_deleted_tenant() && trace.concerns(&self.report.interest, self.identity.key().as_ref())
+        !self.identity.is_of_other_generation() && trace.concerns(&self.report.interest, self.identity.key().as_ref())
     }
 
     pub(super) fn who(&self) -> EventClient<'_> {
         let is_logged_in = self.identity.accepted.is_some() || self.identity.principal.is_some();
         EventClient {
-            tenant: (is_logged_in && !self.identity.is_of_deleted_tenant()).then_some(&self.identity.tenant.id),
+            tenant: (is_logged_in && !self.identity.is_of_other_generation()).then_some(&self.identity.tenant.id),
             client: self.session.client_id(),
             user: &self.identity.user,
             address: Some(self.peer.addr),
@@ -149,7 +149,7 @@ impl Shard {
         let text = format!("{end}: {reason}");
         let who = conn.who();
         // The administrator of a tenant sees the wrong passwords of its users.
-        let is_unknown = who.tenant.is_none() && !conn.identity.is_of_deleted_tenant();
+        let is_unknown = who.tenant.is_none() && !conn.identity.is_of_other_generation();
         let named = if is_unknown { self.node.access.tenant_of_login(who.user) } else { None };
         let who = EventClient { tenant: who.tenant.or(named.as_ref()), ..who };
         self.node.events.record_client(self.node.calendar.wall(), event, who, cause, 1, text);
@@ -224,7 +224,7 @@ impl Shard {
     /// Counts and reports messages that did not reach the client of a connection.
     pub(super) fn report_dropped(&self, conn: &Conn, cause: &'static str, count: u64) {
         self.count_dropped(cause, count);
-        if conn.identity.is_of_deleted_tenant() {
+        if conn.identity.is_of_other_generation() {
             return;
         }
         conn.identity.tenant.meter.of_shard(self.index).dropped.add(count);
