@@ -149,7 +149,7 @@ impl StreamService {
     }
 
     /// Fails if a catalog may come from a recovery that is being undone. A deletion or a later generation in it would
-    /// remove a stream from the ranges that have returned to the quorum's history already.
+    /// remove a stream, or its routes, from the ranges that have returned to the quorum's history already.
     async fn check_recoveries(&self, recovered: &[RangeId]) -> Result<(), AskError> {
         let why = "no stream was changed, because a recovery is replacing this node's data; try again";
         if self.node.recoveries_stand(recovered).await { Ok(()) } else { Err(AskError::Failed(why.to_owned())) }
@@ -170,9 +170,7 @@ impl StreamService {
         if !silent.is_empty() {
             return Err(AskError::Failed(why));
         }
-        if !catalog.unfinished.is_empty() {
-            self.check_recoveries(&recovered).await?;
-        }
+        self.check_recoveries(&recovered).await?;
         // Otherwise the next change would give an emptied range the stream without its groups.
         self.node.inbox.streams().complete(&catalog).await.map_err(|error| not_changed(error.into()))?;
         Ok(catalog)
@@ -333,8 +331,9 @@ impl StreamService {
     }
 
     async fn tend(&self) -> Result<(), AskError> {
-        let (node, streams, routes) = (&self.node, self.node.inbox.streams(), self.node.dist.stream_routes());
-        let (is_used, recovered) = (streams.exist_here() || !routes.is_empty(), node.recovered_groups());
+        let (node, streams, recovered) = (&self.node, self.node.inbox.streams(), self.node.recovered_groups());
+        let routes = node.dist.stream_routes();
+        let is_used = streams.exist_here() || !routes.is_empty();
         let mut catalog = if is_used { streams.catalog(None, false).await } else { Catalog::default() };
         // A quota that an operator has raised meanwhile must not remove messages.
         if !node.conditions.has(Condition::Starting) && !node.conditions.has(Condition::AccessUnknown) {
@@ -359,9 +358,7 @@ impl StreamService {
             return Ok(());
         }
         join_all(catalog.revived.iter().map(|stream| self.remove_revived(stream))).await;
-        if !catalog.unfinished.is_empty() {
-            self.check_recoveries(&recovered).await?;
-        }
+        self.check_recoveries(&recovered).await?;
         if let Err(error) = streams.complete(&catalog).await {
             debug!(%error, "a range lacks the definition of a stream");
         }
@@ -619,7 +616,7 @@ mod tests {
         know_deletion(&service);
         service.remove_revived(&stream).await;
         assert!(service.create(&stream.tenant, &stream.name, &topics("new")).await.is_err());
-        assert_eq!(service.catalog().await.unwrap().revived, [stream]);
+        assert_eq!(service.node.inbox.streams().catalog(None, true).await.revived, [stream]);
     }
 
     #[tokio::test]
@@ -633,6 +630,22 @@ mod tests {
         undo_recovery(&cluster);
         assert!(service.tend().await.is_err() && service.catalog().await.is_err());
         assert_eq!(streams.catalog(None, true).await.unfinished.len(), 1);
+    }
+
+    #[tokio::test]
+    async fn a_deletion_from_sessions_whose_recovery_is_being_undone_removes_no_route() {
+        let (cluster, service, stream) = begin().await;
+        let member = &cluster.members[0];
+        let deleted = Stream { revision: stream.revision + 1, stage: Stage::Deleted, ..stream };
+        member.node.inbox.streams().define(&deleted).await.unwrap();
+        let recovered = RangeId { id: 0, lineage: 1, epoch: 1 }.recovered(member.node.clock.wall(), 0, 1);
+        *member.to_inboxes.id.lock() = Some(recovered);
+        *member.to_routes.outlasted.lock() = Some(recovered);
+        assert!(service.tend().await.is_err() && service.catalog().await.is_err());
+        assert_eq!(routed(&service), ["old"]);
+        *member.to_routes.outlasted.lock() = None;
+        service.tend().await.unwrap();
+        assert!(routed(&service).is_empty());
     }
 
     #[tokio::test]
