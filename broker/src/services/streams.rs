@@ -314,7 +314,7 @@ impl StreamService {
         let trim = async {
             loop {
                 sleep(TRIM_EVERY).await;
-                if let Err(error) = self.node.inbox.streams().trim(&self.node.streams.catalog.load_full()).await {
+                if let Err(error) = self.trim().await {
                     debug!(%error, "old messages of a stream can't be removed yet; tries again");
                 }
             }
@@ -328,6 +328,16 @@ impl StreamService {
             }
         };
         stop.run_until_cancelled(async { tokio::join!(trim, tend) }).await;
+    }
+
+    /// Applies the retention. A size limit in one range, or a quota in the route store, cuts all ranges.
+    async fn trim(&self) -> Result<(), AskError> {
+        let (streams, recovered) = (self.node.inbox.streams(), self.node.recovered_groups());
+        if !streams.exist_here() {
+            return Ok(());
+        }
+        self.check_recoveries(&recovered).await?;
+        streams.trim(&self.node.streams.catalog.load_full()).await.map_err(not_changed)
     }
 
     async fn tend(&self) -> Result<(), AskError> {
@@ -646,6 +656,25 @@ mod tests {
         *member.to_routes.outlasted.lock() = None;
         service.tend().await.unwrap();
         assert!(routed(&service).is_empty());
+    }
+
+    #[tokio::test]
+    async fn a_size_limit_from_a_recovery_that_is_being_undone_removes_no_message() {
+        let (cluster, service, stream) = begin().await;
+        let mut publisher = cluster.connect(0, clean(Version::V5, "publisher")).await;
+        for id in 1..=3 {
+            publisher.publish(publish("old", "live", QoS::AtLeastOnce, id)).await;
+            cluster.skip(Duration::from_millis(10));
+        }
+        let (streams, settings) = (service.node.inbox.streams(), Settings { max_bytes: 1, ..stream.settings.clone() });
+        streams.define(&Stream { revision: stream.revision + 1, settings, ..stream }).await.unwrap();
+        let messages = async || streams.catalog(None, true).await.streams.values().next().unwrap().messages;
+        undo_recovery(&cluster);
+        assert!(service.trim().await.is_err());
+        assert_eq!(messages().await, 3);
+        *cluster.members[0].to_routes.outlasted.lock() = None;
+        service.trim().await.unwrap();
+        assert!(messages().await < 3);
     }
 
     #[tokio::test]
