@@ -24,7 +24,11 @@ pub async fn run_housekeeping(node: Arc<Node>, stop: CancellationToken) {
         }
         rounds += 1;
         // Only the node that leads the Raft group of a store cleans the store.
-        if rounds.is_multiple_of(SWEEP_EVERY) && node.dist.leads() {
+        // Sessions that ended after a mistaken recovery return when it is undone.
+        if rounds.is_multiple_of(SWEEP_EVERY)
+            && node.dist.leads()
+            && node.recoveries_stand(&node.recovered_groups()).await
+        {
             let inboxes = Arc::clone(&node.inbox);
             let lives = move |tenant: &TenantId, client: &ClientId, incarnation: u64| {
                 inboxes.may_live(&ClientKey { tenant: tenant.clone(), client: client.clone() }, incarnation)

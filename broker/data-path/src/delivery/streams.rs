@@ -154,10 +154,14 @@ impl Node {
     /// Gives the streams back to the ranges that a recovery has emptied, which refuse messages for them until then.
     /// `range` is the number of the recovered range, if there is only one.
     pub(super) async fn complete_streams(&self, range: Option<u64>) {
-        let streams = self.inbox.streams();
+        let (streams, recovered) = (self.inbox.streams(), self.recovered_groups());
         let complete = async {
-            let may_be_empty = range.is_none() || streams.definitions(range).await?.is_empty();
-            if may_be_empty { streams.complete(&streams.catalog(None, false).await).await } else { Ok(()) }
+            if range.is_some() && !streams.definitions(range).await?.is_empty() {
+                return Ok(());
+            }
+            let catalog = streams.catalog(None, false).await;
+            let is_due = !catalog.unfinished.is_empty() && self.recoveries_stand(&recovered).await;
+            if is_due { streams.complete(&catalog).await } else { Ok(()) }
         };
         if self.inbox.is_spread() && !self.dist.stream_routes().is_empty() {
             let completed = timeout(COMPLETES_WITHIN, complete).await;
