@@ -158,7 +158,7 @@ pub(super) static KINDS: &[Kind] = &[
         "recover",
         Disasters,
         disasters::recover,
-        &[("old", &["returns", "gone", "diverged"]), ("writes", &["nothing", "deleted-tenant"]), HOW],
+        &[("old", &["returns", "gone", "diverged"]), ("writes", &["nothing", "deleted-tenant", "deleted-stream"]), HOW],
     ),
     action(
         "recover-one-store",

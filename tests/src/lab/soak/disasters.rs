@@ -156,6 +156,13 @@ fn recover_by_mistake(site: &mut Site<'_>) -> io::Result<()> {
                 succession.outpace_quorum(site, node)?;
                 succession.reuse_name(site)?;
             }
+            if let Some(node) = site.victim().filter(|_| site.step.is("writes", "deleted-stream")) {
+                // This fails if the node lacks a replica of a range.
+                let delete = ["stream", "delete", streams::NAME, "--yes"];
+                let command = site.cluster.command_as("cut-off", node, &delete)?;
+                let (_, output) = site.outcome(command)?;
+                site.note(format!("  `hermod stream delete` says: {}", output.lines().last().unwrap_or_default()));
+            }
             site.insist(&["tenant", "delete", &tenant, "--yes"])?;
             site.insist(&["tenant", "set", &tenant, "Enabled=true"])
         })?;
