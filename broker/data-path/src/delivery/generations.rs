@@ -10,8 +10,8 @@ use base_types::TenantId;
 use retain_store::api::{RetainError, RetainFuture};
 
 impl Node {
-    /// Clears or hides all that this node has recorded about a deleted tenant, and that the tokens or clients of a later
-    /// one with its name could see. Call it once the new generation is in force, so that the old clients add nothing.
+    /// Clears or hides this node's records of a deleted tenant, so that a later one with its name can't see them. Call
+    /// it once the new generation is in force, so that the old clients add nothing.
     pub fn forget_deleted(&self, tenant: &TenantId) {
         self.events.forget(tenant, self.calendar.wall());
         self.trace.forget(tenant);
