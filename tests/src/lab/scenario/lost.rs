@@ -13,6 +13,8 @@ use std::time::{Duration, Instant};
 
 /// Seconds after which `RecoveryBalancer` would have acted with its default options.
 const UNATTENDED: f64 = 18.0;
+/// Maximum time from the first acknowledgments after a recovery until all stores are recovered.
+const LAST_STORE: Duration = Duration::from_secs(5);
 /// Time by which each run interrupts the recovery later than the previous run.
 const STEP: Duration = Duration::from_millis(20);
 
@@ -60,19 +62,21 @@ fn kill(stage: &mut ScenarioRun<'_, '_>, nodes: &[usize]) -> io::Result<Instant>
     Ok(Instant::now())
 }
 
-/// Returns the latest recovery event of each range from the logs of the given nodes, without the `earlier` ones.
+/// Waits for the recoveries, and returns each range's latest event from the nodes' logs, without the `earlier` ones.
 fn recoveries(stage: &ScenarioRun<'_, '_>, nodes: &[usize], earlier: &[Value]) -> io::Result<Vec<Value>> {
     let range = |event: &Value| {
         let number = event["before"].as_str().and_then(|range| range.split('@').next());
         (event["store"].to_string(), number.map(str::to_owned))
     };
-    let new = told(stage, nodes).into_iter().filter(|event| !earlier.contains(event));
-    let last: BTreeMap<_, Value> = new.map(|event| (range(&event), event)).collect();
     let needed: &[&str] = if stage.cluster.is_spread() { &["inbox"] } else { &STORES };
-    match needed.iter().find(|store| last.values().all(|event| event["store"] != **store)) {
-        Some(store) => Err(io::Error::other(format!("the logs contain no new recovery of store {store}"))),
-        None => Ok(last.into_values().collect()),
-    }
+    let mut last = BTreeMap::new();
+    // Each store recovers at a moment of its own, and publishers don't need all of them.
+    wait_until(&format!("the logs contain a new recovery of each of the stores {needed:?}"), LAST_STORE, || {
+        let new = told(stage, nodes).into_iter().filter(|event| !earlier.contains(event));
+        last = new.map(|event| (range(&event), event)).collect();
+        Ok(needed.iter().all(|store| last.values().any(|event: &Value| event["store"] == *store)))
+    })?;
+    Ok(last.into_values().collect())
 }
 
 /// Returns all recovery events from the logs of the given nodes.
