@@ -163,12 +163,13 @@ async fn publish_will(
     if tenant.generation() > 0 {
         let caught_up = node.inbox.linearize_range(node.inbox.number_of(inbox)).await;
         caught_up.map_err(|error| InboxError::Unavailable { cause: error.to_string() })?;
-        if !node.inbox.has_due_will(inbox, version) {
-            return Ok(Outcome::NotDue);
-        }
         if !node.routes_belong_to(&inbox.tenant, permit.generation()) {
             return Err(InboxError::Unavailable { cause: Refused::TenantDeleted.to_string() });
         }
+    }
+    // The wait for the permit may have outlasted the range, if its recovery was undone.
+    if !node.inbox.has_due_will(inbox, version) {
+        return Ok(Outcome::NotDue);
     }
     if !tenant.settings().enabled || node.is_revived(inbox, version.incarnation) {
         node.metrics.node().dropped.inc(counters::TENANT_DISABLED);
@@ -325,8 +326,10 @@ impl Will<'_> {
 mod tests {
     use super::*;
     use crate::testing::{Cluster, Fate, persistent, until};
+    use base_kv_api::RangeId;
     use base_types::{ClientId, QoS, TenantId, TopicName};
     use bytes::Bytes;
+    use futures_util::FutureExt;
     use management::Condition;
     use mqtt_auth::ClusterRules;
     use mqtt_codec::{Connect, Version};
@@ -375,6 +378,32 @@ mod tests {
         until("the will is due", || node.inbox.has_due_will(&id, version)).await;
         assert!(publish_will(node, &id, version, &view.will.unwrap()).await.is_err());
         assert_eq!(node.metrics.node().dropped.get(counters::WILL_NOT_AUTHORIZED), 0);
+    }
+
+    #[tokio::test]
+    async fn a_will_that_is_gone_when_its_permit_arrives_is_not_published() {
+        let cluster = Cluster::start(2).await;
+        let (node, routes) = (&cluster.members[0].node, &cluster.members[0].to_confirm);
+        let device = cluster.connect(0, Connect { will: Some(will()), ..persistent(Version::V5, "meter-7") }).await;
+        let id = ClientKey { tenant: TenantId::default(), client: ClientId::new("meter-7").unwrap() };
+        let view = node.inbox.view(&id, 0, 0).unwrap().unwrap();
+        let (version, pending) = (view.summary.version, view.will.unwrap());
+        // No permit is granted while a recovery is being undone.
+        let recovered = RangeId { id: 0, lineage: 1, epoch: 1 }.recovered(node.clock.wall(), 0, 1);
+        *routes.outlasted.lock() = Some(recovered);
+        *routes.id.lock() = Some(recovered);
+        cluster.skip(Duration::from_secs(2));
+        drop(device);
+        until("the will is due", || node.inbox.has_due_will(&id, version)).await;
+        let mut publishing = Box::pin(publish_will(node, &id, version, &pending));
+        assert!((&mut publishing).now_or_never().is_none());
+
+        let (tenant, message) = (id.tenant.clone(), Arc::clone(&pending.message));
+        let origin = Origin::Will { inbox: id.clone(), version };
+        node.inbox.insert(Insert { tenant, message, receivers: Vec::new(), origin, chain: None }).await.unwrap();
+        *routes.outlasted.lock() = None;
+        assert!(matches!(publishing.await, Ok(Outcome::NotDue)));
+        assert_eq!(node.retain.topic_count(), 0);
     }
 
     /// If each will took time for all earlier ones, this test would take an hour.
