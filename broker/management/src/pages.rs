@@ -332,15 +332,19 @@ async fn frame_problems(State(management): State<Arc<Management>>, request: Requ
 /// data.
 async fn recheck_visitor(State(management): State<Arc<Management>>, request: Request, next: Next) -> Response {
     let (parts, body) = request.into_parts();
+    let recheck = async || recheck_reader(&management, peer_of(&parts)?, &parts.headers).await;
+    // Only this page shows the secret of a new token, so none is created if the page would be withheld.
+    if parts.uri.path() == "/ui/tokens"
+        && !parts.method.is_safe()
+        && let Err(problem) = recheck().await
+    {
+        return kept_out(problem, &parts).into_response();
+    }
     let response = next.run(Request::from_parts(parts.clone(), body)).await;
     if parts.uri.path() == "/ui/login" || !parts.method.is_safe() && response.status().is_redirection() {
         return response;
     }
-    let rechecked = match peer_of(&parts) {
-        Ok(peer) => recheck_reader(&management, peer, &parts.headers).await,
-        Err(problem) => Err(problem),
-    };
-    match rechecked {
+    match recheck().await {
         Ok(()) => response,
         Err(problem) => kept_out(problem, &parts).into_response(),
     }

@@ -26,6 +26,8 @@ const DATA: &str = "newer-data";
 struct Stale {
     verdict: Result<(), AskError>,
     has_read: AtomicBool,
+    /// Tenant to which the token is confined.
+    tenant: Option<&'static str>,
 }
 
 #[async_trait]
@@ -67,7 +69,8 @@ impl Cluster for Stale {
 
 impl Tokens for Stale {
     fn find(&self, _: &[u8]) -> Option<Holder> {
-        Some(Holder { version: Some((1, 1)), ..Holder::of_cluster("stored", Role::Administer) })
+        let tenant = self.tenant.map(Into::into);
+        Some(Holder { version: Some((1, 1)), tenant, ..Holder::of_cluster("stored", Role::Administer) })
     }
 }
 
@@ -81,7 +84,11 @@ fn unconfirmed() -> Result<(), AskError> {
 
 /// Sends a request such as `GET /stores`, and returns the status and the body of the response.
 async fn send(request: &str, verdict: Result<(), AskError>) -> (u16, String) {
-    let (node, gate) = (Arc::new(Stale { verdict, has_read: AtomicBool::new(false) }), Arc::new(Gate::default()));
+    send_to(Arc::new(Stale { verdict, has_read: AtomicBool::new(false), tenant: None }), request).await
+}
+
+async fn send_to(node: Arc<Stale>, request: &str) -> (u16, String) {
+    let gate = Arc::new(Gate::default());
     gate.accept(Arc::<Stale>::clone(&node));
     let (method, path) = request.split_once(' ').unwrap();
     let request = Request::builder().method(method).uri(path).header("authorization", "Bearer stored");
@@ -127,6 +134,13 @@ async fn an_open_page_gets_updates_only_while_its_token_passes_the_recheck() {
     assert!(send(request, Ok(())).await.1.contains("data:"));
     assert_eq!(send(request, unconfirmed()).await, (200, String::new()));
     assert_eq!(send(request, removed()).await, (204, String::new()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_form_for_tokens_does_nothing_if_its_page_would_be_withheld() {
+    let node = Arc::new(Stale { verdict: unconfirmed(), has_read: AtomicBool::new(false), tenant: Some("acme") });
+    assert_eq!(send_to(Arc::clone(&node), "POST /ui/tokens").await.0, 503);
+    assert!(!node.has_read.load(Relaxed), "the request has reached the cluster");
 }
 
 #[tokio::test(start_paused = true)]
