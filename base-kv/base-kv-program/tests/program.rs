@@ -69,10 +69,12 @@ async fn a_program_that_fails_says_how_and_is_started_again() {
         ("exec python3 -c 'bytearray(1 << 30)'", "MemoryError"),
     ] {
         let _ = std::fs::remove_file(&starts);
+        // A program has a low priority, so an interpreter can take many seconds to start on a busy machine.
+        let timeout = if script == hangs { Duration::from_millis(200) } else { Duration::from_secs(120) };
         let script = format!("echo started >> {}; {script}", starts.display());
         let again = || std::fs::read_to_string(&starts).is_ok_and(|starts| starts.lines().count() > 1);
         let mut told = String::new();
-        run(spec(&["/bin/sh", "-c", &script]), |program, _| {
+        run(ProgramSpec { timeout, ..spec(&["/bin/sh", "-c", &script]) }, |program, _| {
             if let Some(fault) = program.fault() {
                 fault.clone_into(&mut told);
             }
