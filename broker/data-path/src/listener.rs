@@ -214,7 +214,9 @@ mod tests {
     use super::*;
     use crate::testing::{Cluster, Member, clean, until};
     use bytes::BytesMut;
+    use mqtt_auth::{Access, AccessConfig, Anonymous};
     use mqtt_codec::{Packet, Version, encode};
+    use retain_store::RetainConfig;
     use std::io::Write;
 
     #[tokio::test]
@@ -231,7 +233,9 @@ mod tests {
 
     #[tokio::test]
     async fn a_connect_that_was_abandoned_behind_the_rate_limit_does_not_end_a_newer_connection() {
-        let cluster = Cluster::start(2).await;
+        // A socket that is already closed does not count as local.
+        let access = Access::open(AccessConfig { anonymous: Anonymous::Always, ..AccessConfig::default() }).unwrap();
+        let cluster = Cluster::start_with(2, RetainConfig::default(), access).await;
         let Member { node, at, rate, .. } = &cluster.members[0];
         let mut device = cluster.connect(0, clean(Version::V5, "c")).await;
         let mut connect = BytesMut::new();

@@ -291,13 +291,14 @@ async fn connected_clients_get_messages_and_jobs_while_their_node_cannot_read_th
     node.shards_have_delivered().await;
     let mut staying = cluster.connect(0, clean(Version::V5, "staying")).await;
     staying.subscribe("$share/workers/jobs", QoS::AtLeastOnce).await;
-    staying.subscribe("a", QoS::AtMostOnce).await;
+    staying.subscribe("$share/readers/a", QoS::AtMostOnce).await;
     let mut stored = cluster.connect(0, persistent(Version::V5, "stored")).await;
     stored.subscribe("a", QoS::AtLeastOnce).await;
 
     node.check_access_with(|| false);
     node.refresh_access_with(|| false);
-    publisher.send(Packet::Publish(publish("a", "reading", QoS::AtMostOnce, 0))).await;
+    // Only a retained message with QoS 0 goes through the queue of a connected session.
+    publisher.send(Packet::Publish(Publish { retain: true, ..publish("a", "reading", QoS::AtMostOnce, 0) })).await;
     assert_eq!(staying.payload().await, "reading");
     until_dropped(node, counters::UNAVAILABLE).await;
     drop(leaving);
