@@ -809,6 +809,11 @@ impl InboxStore {
         self.ranges().all().iter().filter_map(|range| range.lineage()).collect()
     }
 
+    /// Returns the id of the Raft group with the session of this client.
+    pub fn lineage_of(&self, inbox: &ClientKey) -> Option<RangeId> {
+        self.range_of(inbox).lineage()
+    }
+
     /// Returns the time of the last recovery of a client's range, unless no recovery can have lost a write.
     pub fn rolled_back_at(&self, inbox: &ClientKey) -> Option<WallMs> {
         self.range_of(inbox).lineage()?.rolled_back_at()

@@ -36,7 +36,7 @@ pub(crate) mod unchecked;
 
 use self::repairs::{Lineages, Repairs};
 use crate::delivery::node::Node;
-use base_kv_api::RangeClient;
+use base_kv_api::{RangeClient, RangeId};
 use base_types::{ClientKey, Clock};
 use dist_worker::Resets;
 use inbox_api::InboxError;
@@ -196,6 +196,21 @@ impl Confirmation {
         }
     }
 
+    /// Waits for a confirmation that is requested after the call.
+    async fn wait_for_next(&self, clock: &dyn Clock) {
+        let since = self.ms(clock.now());
+        loop {
+            let confirmed = self.confirmed.notified();
+            // This keeps the requests going. The result does not matter, because a round trip may exceed `BOUND`.
+            self.is_confirmed(clock.now());
+            if !self.needed || self.latest() > since {
+                return;
+            }
+            self.wanted.notify_one();
+            confirmed.await;
+        }
+    }
+
     /// Returns whether anything has needed a confirmation since `since`.
     #[cfg(test)]
     pub(crate) fn is_wanted_since(&self, since: Instant) -> bool {
@@ -309,6 +324,24 @@ impl Node {
         let confirmed = tokio::time::timeout(FRESH_WAIT, self.confirmation.wait(&*self.clock, self.clock.now())).await;
         let cause = || "no leader confirmed that this node knows all subscription routes".to_owned();
         confirmed.map_err(|_| InboxError::Unavailable { cause: cause() })
+    }
+
+    /// Checks that the routes of a persistent session may be changed. `lineage` is the Raft group that had the session
+    /// before the caller read or changed it. Waits only if that group is a recovered one.
+    ///
+    /// When a recovery is undone, the route store returns to the quorum first, and must not get the routes of recovered
+    /// sessions (P1). Its return calls for a repair, so there is no new confirmation until the sessions have returned.
+    pub(crate) async fn confirm_lineage(&self, inbox: &ClientKey, lineage: Option<RangeId>) -> Result<(), InboxError> {
+        let mut groups = lineage.into_iter().chain(self.inbox.lineage_of(inbox));
+        let Some(recovered) = groups.find(|group| group.recovered_at().is_some()) else { return Ok(()) };
+        let routes = self.dist.lineage();
+        let next = Box::pin(tokio::time::timeout(FRESH_WAIT, self.confirmation.wait_for_next(&*self.clock)));
+        if next.await.is_ok() && self.inbox.lineage_of(inbox) == Some(recovered) && self.dist.lineage() == routes {
+            return Ok(());
+        }
+        Err(InboxError::Unavailable {
+            cause: "the recovery of the session's range is unconfirmed or undone".to_owned(),
+        })
     }
 
     /// Returns false only if the leader of its range confirms that a client has no stored session.

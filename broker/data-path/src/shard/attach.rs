@@ -17,6 +17,7 @@ use crate::records::refusals::Reason;
 use crate::tenants::admission::{Admission, Applicant};
 use crate::tenants::quotas::{Quota, Shortage};
 use crate::tenants::usage::Recount;
+use base_kv_api::RangeId;
 use base_types::{ClientKey, ConnectionOrder, Message, SubscriptionFilter};
 use bytestring::ByteString;
 use dist_worker::api::Route;
@@ -390,6 +391,7 @@ impl Shard {
         };
         let unchanged = self.node.inbox.ownership(&id).filter(is_unchanged).map(|before| before.version.incarnation);
         let has_user = !attach.owner.is_empty();
+        let lineage = self.node.inbox.lineage_of(&id);
         let result = self.node.attach_unless_revived(attach).await;
         drop(admission);
         let mut attached = result?;
@@ -398,7 +400,7 @@ impl Shard {
             && !attached.subscriptions.is_empty()
             && self.node.inbox.is_spread()
             && (Some(version.incarnation) != unchanged || has_user && self.is_filtered_by_publishers(&attached))
-            && let Err(cause) = Box::pin(self.announce_rules(&id, version, &attached)).await
+            && let Err(cause) = Box::pin(self.announce_rules(&id, version, lineage, &attached)).await
         {
             self.give_back(id, Ok(Opened { attached, review: Review::Passed }));
             return Err(AttachError::Inbox(InboxError::Unavailable { cause }));
@@ -407,7 +409,7 @@ impl Shard {
         // now does not keep the client from connecting.
         drop(tokio::time::timeout(TAKEOVER_WAIT, self.node.inbox.wills_are_out(&id)).await);
         let review = match reviewed.filter(|_| !attached.subscriptions.is_empty()) {
-            Some(client) => Box::pin(self.review_stored(me, &client, &id, &mut attached, precheck)).await,
+            Some(client) => Box::pin(self.review_stored(me, &client, &id, lineage, &mut attached, precheck)).await,
             None => Review::Passed,
         };
         Ok(Opened { attached, review })
@@ -433,12 +435,13 @@ impl Shard {
         self: &Rc<Self>,
         id: &ClientKey,
         version: SessionVersion,
+        lineage: Option<RangeId>,
         session: &Attached,
     ) -> Result<(), String> {
         let subscriptions = session.subscriptions.iter().cloned();
         let routes =
             subscriptions.map(|(filter, options)| Route::to_inbox(id.clone(), version.into(), filter, options));
-        self.add_routes(id, version, routes.collect(), false, self.node.clock.now()).await
+        self.add_routes(id, version, lineage, routes.collect(), false, self.node.clock.now()).await
     }
 
     /// Checks whether a client may connect, and registers its client id for this connection on all nodes.

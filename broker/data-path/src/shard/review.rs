@@ -8,6 +8,7 @@ use crate::delivery::live::SessionRef;
 use crate::delivery::routing::{Filters, Member, Passing};
 use crate::records::counters;
 use crate::records::refusals::Reason;
+use base_kv_api::RangeId;
 use base_types::{ClientKey, QoS, SubscriptionFilter, SubscriptionOptions, TopicName};
 use dist_worker::api::Route;
 use futures_util::{StreamExt, stream};
@@ -258,6 +259,7 @@ impl Shard {
         me: SessionRef,
         client: &Principal,
         id: &ClientKey,
+        lineage: Option<RangeId>,
         session: &mut Attached,
         precheck: Option<Precheck>,
     ) -> Review {
@@ -295,7 +297,7 @@ impl Shard {
             return Review::Withdrawn { abandoned };
         }
         denied.iter().for_each(|filter| self.count_withdrawn(id, &filter.to_text()));
-        let withdrawal = Withdrawal { shard: self, id, version, session, denied, kept };
+        let withdrawal = Withdrawal { shard: self, id, version, lineage, session, denied, kept };
         if let Err(error) = withdrawal.perform(&mut abandoned).await {
             debug!(client = %id.client, %error, "the denied subscriptions of this client could not be removed yet");
         }
@@ -342,6 +344,7 @@ struct Withdrawal<'a> {
     shard: &'a Shard,
     id: &'a ClientKey,
     version: SessionVersion,
+    lineage: Option<RangeId>,
     session: &'a Attached,
     denied: Vec<SubscriptionFilter>,
     kept: Vec<SubscriptionFilter>,
@@ -354,6 +357,7 @@ impl Withdrawal<'_> {
         let route = |filter: &SubscriptionFilter| {
             Route::to_inbox((*id).clone(), (*version).into(), filter.clone(), SubscriptionOptions::default())
         };
+        node.confirm_lineage(id, self.lineage).await?;
         let removed = node.dist.remove(denied.iter().map(route).collect()).await;
         removed.map_err(|error| InboxError::Unavailable { cause: error.to_string() })?;
         self.drop_messages(abandoned).await?;
@@ -365,7 +369,7 @@ impl Withdrawal<'_> {
     /// may never have been sent. Another member gets those of a shared subscription. Adds a message to `abandoned` once
     /// its removal is committed, if the client may hold its packet id.
     async fn drop_messages(&self, abandoned: &mut Vec<u64>) -> Result<(), InboxError> {
-        let Self { shard, id, version, session, denied, kept } = self;
+        let Self { shard, id, version, session, denied, kept, .. } = self;
         let node = &shard.node;
         let member = Member::new((*id).clone(), Giver::Connected(*version), Filters::new(denied.iter().cloned()));
         // A connection has not sent a message that it has begun to pass on.

@@ -13,6 +13,7 @@ use crate::delivery::live::SessionRef;
 use crate::records::counters;
 use crate::tenants::quotas::{Quota, Shortage};
 use crate::tenants::usage::Recount;
+use base_kv_api::RangeId;
 use base_types::{ClientKey, QoS, SubscriptionFilter, SubscriptionOptions};
 use dist_worker::api::Route;
 use inbox_api::Attached;
@@ -390,6 +391,7 @@ impl Shard {
             turn.may_commit().await;
             // Without a cluster, a message that is retained from now on reaches the session when it is published.
             let marks_due = shard.node.other_nodes.is_in_cluster() || shard.node.retain.topic_count() > 0;
+            let lineage = shard.node.inbox.lineage_of(&id);
             let existed = match shard.node.inbox.subscribe_with_retained(&id, version, list, marks_due).await {
                 Ok((existed, next_seq)) => {
                     if let Some(conn) = shard.find(me) {
@@ -398,7 +400,7 @@ impl Shard {
                     let added: HashSet<&str> = added.iter().map(AsRef::as_ref).collect();
                     let is_new = |filter: &SubscriptionFilter| added.contains(&*filter.to_text());
                     let has_new = granted.iter().any(|(_, it)| it.filter.stream().is_none() && is_new(&it.filter));
-                    shard.add_routes(&id, version, routes, has_new, began).await.map(|()| existed)
+                    shard.add_routes(&id, version, lineage, routes, has_new, began).await.map(|()| existed)
                 }
                 Err(InboxError::Fenced) => {
                     shard.dispatch(me, taken_over());
@@ -453,10 +455,12 @@ impl Shard {
         self: &Rc<Self>,
         id: &ClientKey,
         version: SessionVersion,
+        lineage: Option<RangeId>,
         routes: Vec<Route>,
         has_new: bool,
         began: Instant,
     ) -> Result<(), String> {
+        self.node.confirm_lineage(id, lineage).await.map_err(|error| error.to_string())?;
         let dist = &self.node.dist;
         let added = if has_new { dist.add(routes.clone()).await } else { dist.renew(routes.clone()).await };
         if self.node.clock.now().saturating_duration_since(began) > CLIENT_TIMEOUT {

@@ -107,6 +107,7 @@ impl Shard {
             };
             let routes = filters.iter().map(route).collect();
             turn.may_commit().await;
+            let lineage = shard.node.inbox.lineage_of(&id);
             // The stored session is changed first, because its store knows whether this connection still owns the
             // session. Also, a route that remains only costs superfluous messages, while a missing route would lose
             // wanted ones.
@@ -115,7 +116,10 @@ impl Shard {
                     shard.dispatch(me, taken_over());
                     return;
                 }
-                Ok(existed) => shard.node.dist.remove(routes).await.map(|()| existed).map_err(|e| e.to_string()),
+                Ok(existed) => match shard.node.confirm_lineage(&id, lineage).await {
+                    Ok(()) => shard.node.dist.remove(routes).await.map(|()| existed).map_err(|e| e.to_string()),
+                    Err(error) => Err(error.to_string()),
+                },
                 Err(error) => Err(error.to_string()),
             };
             let outcomes = match removed {

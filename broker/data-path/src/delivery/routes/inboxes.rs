@@ -304,8 +304,39 @@ pub async fn run_ended(node: Arc<Node>, mut ended: mpsc::Receiver<Ended>, stop: 
 mod tests {
     use super::*;
     use crate::testing::{Cluster, persistent};
+    use base_kv_api::RangeId;
     use base_types::QoS;
-    use mqtt_codec::Version;
+    use mqtt_codec::{Packet, Version};
+
+    #[tokio::test]
+    async fn a_session_whose_recovery_is_being_undone_changes_no_routes() {
+        for subscribes in [true, false] {
+            let cluster = Cluster::start(2).await;
+            let (member, original) = (&cluster.members[0], RangeId { id: 0, lineage: 1, epoch: 1 });
+            let node = &member.node;
+            let mut device = cluster.connect(0, persistent(Version::V5, "device")).await;
+            device.subscribe("a", QoS::AtLeastOnce).await;
+            node.confirm_routes().await.unwrap();
+            let (count, recovered) = (node.dist.route_count(), original.recovered(node.clock.wall(), 0, 1));
+            *member.to_confirm.outlasted.lock() = Some(recovered);
+            *member.to_inboxes.id.lock() = Some(recovered);
+            if subscribes {
+                device.ask_for("b", QoS::AtLeastOnce).await;
+            } else {
+                device.ask_to_unsubscribe("a").await;
+            }
+            while subscriptions(node, None, None).await.unwrap().subscriptions.len() == 1 {
+                tokio::task::yield_now().await;
+            }
+            assert_eq!(node.dist.route_count(), count);
+            *member.to_inboxes.id.lock() = Some(original);
+            match device.answer().await {
+                Some(Packet::SubAck(ack)) => assert!(ack.reason_codes[0].is_error()),
+                Some(Packet::UnsubAck(ack)) => assert!(ack.reason_codes[0].is_error()),
+                other => panic!("not refused: {other:?}"),
+            }
+        }
+    }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_session_that_ended_only_in_an_undone_recovery_keeps_its_routes() {
