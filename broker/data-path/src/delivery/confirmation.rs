@@ -67,6 +67,8 @@ const LINGER: Duration = Duration::from_secs(2);
 /// Time from the last message until this node stops repeating a failed request. Until then, the message may still wait
 /// for a confirmation.
 const PERSIST: Duration = Duration::from_secs(10);
+/// Time between two checks whether a recovery has been undone.
+const LOOK_EVERY: Duration = Duration::from_millis(500);
 /// Length of a pause without confirmations after which each connection has to prove that the session of its client is
 /// still on this node.
 const PAUSE: Duration = Duration::from_millis(100);
@@ -233,6 +235,7 @@ impl Confirmation {
         let mut repairs = Repairs::default();
         let mut requests: JoinSet<Option<Confirmed>> = JoinSet::new();
         let (mut last, mut interval) = (tokio::time::Instant::now(), EVERY);
+        let mut next_look = last;
         loop {
             let wanted_at = self.wanted_at.load(Ordering::Relaxed);
             let linger = if self.confirmed_at.load(Ordering::Relaxed) < wanted_at { PERSIST } else { LINGER };
@@ -267,6 +270,15 @@ impl Confirmation {
                     } else {
                         repairs.repair_range(&node, range).await;
                     }
+                }
+                // An idle node must repair the routes too, because the other nodes don't know of its recovery.
+                () = tokio::time::sleep_until(next_look) => {
+                    next_look = tokio::time::Instant::now() + LOOK_EVERY;
+                    if repairs.notice(&Lineages { routes: routes.lineage(), sessions: node.inbox.lineages() }) {
+                        // This also starts the requests.
+                        self.is_confirmed(clock.now());
+                    }
+                    continue;
                 }
                 () = self.wanted.notified(), if has_room => {
                     if !requests.is_empty() && last.elapsed() < interval {
@@ -327,20 +339,26 @@ impl Node {
     }
 
     /// Checks that the routes of a persistent session may be changed. `lineage` is the Raft group that had the session
-    /// before the caller read or changed it. Waits only if that group is a recovered one.
+    /// before the caller read or changed it. Waits only if that group or the route store is a recovered one.
     ///
     /// When a recovery is undone, the route store returns to the quorum first, and must not get the routes of recovered
     /// sessions (P1). Its return calls for a repair, so there is no new confirmation until the sessions have returned.
     pub(crate) async fn confirm_lineage(&self, inbox: &ClientKey, lineage: Option<RangeId>) -> Result<(), InboxError> {
         let mut groups = lineage.into_iter().chain(self.inbox.lineage_of(inbox));
-        let Some(recovered) = groups.find(|group| group.recovered_at().is_some()) else { return Ok(()) };
-        let routes = self.dist.lineage();
+        let is_recovered = |group: &RangeId| group.recovered_at().is_some();
+        let (recovered, routes) = (groups.find(is_recovered), self.dist.lineage());
+        if recovered.or(routes.filter(is_recovered)).is_none() {
+            return Ok(());
+        }
         let next = Box::pin(tokio::time::timeout(FRESH_WAIT, self.confirmation.wait_for_next(&*self.clock)));
-        if next.await.is_ok() && self.inbox.lineage_of(inbox) == Some(recovered) && self.dist.lineage() == routes {
+        if next.await.is_ok()
+            && self.inbox.lineage_of(inbox).filter(is_recovered) == recovered
+            && self.dist.lineage() == routes
+        {
             return Ok(());
         }
         Err(InboxError::Unavailable {
-            cause: "the recovery of the session's range is unconfirmed or undone".to_owned(),
+            cause: "a recovery of the routes or sessions is unconfirmed or undone".to_owned(),
         })
     }
 

@@ -37,6 +37,9 @@ pub(super) struct Repairs {
     /// Ranges of the sessions that don't answer, and the tasks that wait for them.
     silent: BTreeSet<u64>,
     answers: JoinSet<u64>,
+    /// Raft groups as of the last call of [`Self::notice`], checked or not.
+    seen_routes: Option<RangeId>,
+    seen_sessions: BTreeMap<u64, RangeId>,
 }
 
 fn is_recovered(range: &RangeId) -> bool {
@@ -59,6 +62,23 @@ impl Repairs {
     /// Returns whether all routes are checked that the recovery of a Raft group may have affected.
     pub(super) fn are_done(&self, now: &Lineages) -> bool {
         now.routes.filter(is_recovered) == self.routes && self.missing(now).is_empty()
+    }
+
+    /// Returns whether a recovered Raft group has been replaced since the last call, and calls for a repair if so. A
+    /// recovery that is undone takes routes or subscriptions with it, even if no confirmation has ever covered it.
+    pub(super) fn notice(&mut self, now: &Lineages) -> bool {
+        let replaced = |before: Option<RangeId>, now: RangeId| before.filter(|it| is_recovered(it) && *it != now);
+        let mut has_changed = false;
+        if let Some(before) = now.routes.and_then(|routes| replaced(self.seen_routes.replace(routes), routes)) {
+            (self.routes, has_changed) = (Some(before), true);
+        }
+        for range in &now.sessions {
+            if let Some(before) = replaced(self.seen_sessions.insert(range.id, *range), *range) {
+                self.sessions.insert(range.id, before);
+                has_changed = true;
+            }
+        }
+        has_changed
     }
 
     /// Waits until a range of the sessions answers for which [`Repairs::repair`] has waited in vain. Returns
@@ -169,6 +189,19 @@ mod tests {
         let after = |checked| Repairs { sessions: BTreeMap::from([(0, checked)]), ..Repairs::default() };
         assert!(!after(recovered).are_done(&now));
         assert!(after(original).are_done(&now) && Repairs::default().are_done(&now));
+    }
+
+    #[test]
+    fn a_recovery_that_is_undone_before_any_confirmation_calls_for_a_repair() {
+        let original = RangeId { id: 0, lineage: 1, epoch: 1 };
+        let recovered = original.recovered(WallMs(1_800_000_000_000), 0, 1);
+        let of = |routes, sessions| Lineages { routes: Some(routes), sessions: vec![sessions] };
+        for during in [of(recovered, original), of(original, recovered)] {
+            let (mut repairs, after) = (Repairs::default(), of(original, original));
+            assert!(!repairs.notice(&after) && !repairs.notice(&during) && !repairs.notice(&Lineages::default()));
+            assert!(!repairs.are_done(&during) && repairs.are_done(&after));
+            assert!(repairs.notice(&after) && !repairs.are_done(&after));
+        }
     }
 
     #[tokio::test]
