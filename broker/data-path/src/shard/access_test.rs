@@ -1066,10 +1066,10 @@ async fn check_removed_user(connect: Connect) {
     let mut publisher = cluster.connect(0, clean(Version::V5, "publisher")).await;
     publisher.publish(publish("t", "kept", QoS::AtLeastOnce, 1)).await;
 
+    cluster.skip(Duration::from_secs(1));
+    let before = cluster.members[1].node.clock.now();
     let mut removed = Device::begin(cluster.members[1].at, connect).await;
-    let id = ClientKey { tenant: TenantId::default(), client: ClientId::new("device").unwrap() };
-    let is_waiting = || cluster.members[1].node.registry.find(&id).is_some() && range.reads.load(Ordering::Relaxed) > 0;
-    until("the client waits for its session", is_waiting).await;
+    until("the login waits for a confirmation", || cluster.members[1].node.confirmation.is_wanted_since(before)).await;
     set_rules(&cluster, "rules: [{deny: connect, clients: device}]");
     cluster.inboxes.release(1);
     range.is_electing.store(false, Ordering::Relaxed);
@@ -1090,10 +1090,9 @@ async fn a_node_that_is_catching_up_lets_no_removed_user_shorten_a_session() {
     cluster.skip(Duration::from_secs(1));
     let mut brief = persistent(Version::V5, "device");
     brief.properties.session_expiry_interval = Some(1);
+    let before = node.clock.now();
     let mut removed = Device::begin(*at, brief).await;
-    let id = ClientKey { tenant: TenantId::default(), client: ClientId::new("device").unwrap() };
-    let is_waiting = || to_inboxes.reads.load(Ordering::Relaxed) > 0 || node.directory.find(&id).is_some();
-    until("the client waits for its session, or has it", || node.registry.find(&id).is_some() && is_waiting()).await;
+    until("the login waits for a confirmation", || node.confirmation.is_wanted_since(before)).await;
     set_rules(&cluster, "rules: [{deny: connect, clients: device}]");
     to_inboxes.is_electing.store(false, Ordering::Relaxed);
     let Some(Packet::ConnAck(ack)) = removed.answer().await else { panic!("no CONNACK") };
@@ -1101,6 +1100,85 @@ async fn a_node_that_is_catching_up_lets_no_removed_user_shorten_a_session() {
     set_rules(&cluster, "rules: [{allow: all, topics: t}]");
     cluster.skip(Duration::from_secs(2));
     assert!(cluster.connect(0, persistent(Version::V5, "device")).await.session_present);
+}
+
+/// Gives a node's replica a ban of the address of all clients, which only a refresh puts into force.
+fn ban_at_refresh(Member { node, at, .. }: &Member) {
+    let (weak, address) = (Arc::downgrade(node), at.ip().to_string());
+    node.refresh_access_with(move || {
+        if let Some(node) = weak.upgrade() {
+            node.bans.set(&TenantId::default(), BanKind::Address, &address, Some(WallMs(u64::MAX)));
+        }
+        true
+    });
+}
+
+async fn assert_banned(mut device: Device) {
+    let Some(Packet::ConnAck(ack)) = device.answer().await else { panic!("no CONNACK") };
+    assert_eq!(ack.reason_code, ReasonCode::Banned);
+}
+
+/// Connects `device` to the second node, which learns of a ban of its address only after the CONNECT.
+async fn connect_before_ban_arrives(cluster: &Cluster, connect: Connect) {
+    let Member { node, at, to_inboxes, .. } = &cluster.members[1];
+    let id = ClientKey { tenant: TenantId::default(), client: ClientId::new("device").unwrap() };
+    to_inboxes.is_electing.store(true, Ordering::Relaxed);
+    cluster.skip(Duration::from_secs(30));
+    let before = node.clock.now();
+    let banned = Device::begin(*at, connect).await;
+    let is_handled = || node.confirmation.is_wanted_since(before) || node.registry.find(&id).is_some();
+    until("the login waits, or has claimed its client id", is_handled).await;
+    ban_at_refresh(&cluster.members[1]);
+    to_inboxes.is_electing.store(false, Ordering::Relaxed);
+    assert_banned(banned).await;
+}
+
+#[tokio::test]
+async fn a_node_that_has_missed_a_ban_lets_no_anonymous_client_discard_a_session() {
+    for connect in [clean(Version::V5, "device"), Connect { clean_start: true, ..persistent(Version::V5, "device") }] {
+        let cluster = Cluster::start(2).await;
+        join_and_leave(&cluster, (None, None), "device", "t", QoS::AtLeastOnce).await;
+        let mut publisher = cluster.connect(0, clean(Version::V5, "publisher")).await;
+        publisher.publish(publish("t", "kept", QoS::AtLeastOnce, 1)).await;
+        connect_before_ban_arrives(&cluster, connect).await;
+        assert_eq!(cluster.connect(0, persistent(Version::V5, "device")).await.payload().await, "kept");
+    }
+}
+
+#[tokio::test]
+async fn a_node_that_has_missed_a_ban_lets_no_client_end_a_connection() {
+    for connect in [clean(Version::V5, "device"), persistent(Version::V5, "device")] {
+        // Between distant nodes, a stall of the test does not look like a route store without quorum.
+        let cluster = Cluster::start_distant(2, 60).await;
+        let mut device = cluster.connect(0, connect.clone()).await;
+        connect_before_ban_arrives(&cluster, connect).await;
+        device.send(Packet::PingReq).await;
+        assert_eq!(device.answer().await, Some(Packet::PingResp));
+    }
+}
+
+#[tokio::test]
+async fn a_login_that_need_not_wait_is_checked_against_a_ban_that_has_just_arrived() {
+    let cluster = Cluster::start_distant(2, 60).await;
+    let mut device = cluster.connect(0, clean(Version::V5, "device")).await;
+    let member = &cluster.members[1];
+    member.node.confirm_routes().await.unwrap();
+    member.node.check_access_with(|| false);
+    ban_at_refresh(member);
+    assert_banned(Device::begin(member.at, clean(Version::V5, "device")).await).await;
+    device.send(Packet::PingReq).await;
+    assert_eq!(device.answer().await, Some(Packet::PingResp));
+}
+
+#[tokio::test]
+async fn a_client_without_a_stored_session_connects_while_the_route_store_has_no_leader() {
+    let cluster = Cluster::start_distant(2, 3).await;
+    cluster.members[1].to_confirm.is_electing.store(true, Ordering::Relaxed);
+    cluster.skip(Duration::from_secs(1));
+    tokio::join!(
+        Box::pin(cluster.connect(1, clean(Version::V5, "clean"))),
+        Box::pin(cluster.connect(1, persistent(Version::V5, "new")))
+    );
 }
 
 /// Users of a cluster who all have the same password hash.
@@ -1199,13 +1277,16 @@ async fn a_node_that_is_catching_up_removes_no_subscription_by_its_old_rules() {
     device.subscribe("a/#", QoS::AtLeastOnce).await;
     device.send(Packet::Disconnect(Default::default())).await;
     device.closed().await;
-    let range = &cluster.members[1].to_inboxes;
+    let Member { node, at, to_inboxes: range, .. } = &cluster.members[1];
+    range.doom("device", Fate::Late);
+    let mut device = Device::begin(*at, persistent(Version::V5, "device")).await;
+    until("the client waits for its session", || range.has_come()).await;
     range.is_electing.store(true, Ordering::Relaxed);
-    cluster.skip(Duration::from_secs(11));
+    cluster.skip(Duration::from_secs(1));
     set_rules(&cluster, EXACT_DENIAL);
-    let reads = range.reads.load(Ordering::Relaxed);
-    let mut device = Device::begin(cluster.members[1].at, persistent(Version::V5, "device")).await;
-    until("the node requests a confirmation", || range.reads.load(Ordering::Relaxed) > reads).await;
+    let before = node.clock.now();
+    range.release().await;
+    until("the review waits for a confirmation", || node.confirmation.is_wanted_since(before)).await;
     set_rules(&cluster, "rules: [{allow: all, topics: '#'}]");
     range.is_electing.store(false, Ordering::Relaxed);
     assert!(matches!(device.answer().await, Some(Packet::ConnAck(_))));

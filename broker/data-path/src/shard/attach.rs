@@ -167,11 +167,15 @@ impl Shard {
         let service = principal.filter(|client| client.answers().is_some()).cloned();
         let resuming = service.clone().filter(|_| !request.clean_start);
         let question = service.zip(request.will.as_ref().map(|will| publishing(&will.message)));
-        // A node that was cut off may have missed a new password or the removal of a user. Such a login must not even
-        // disconnect the device whose client id it uses. Nor must a login that asks for the session of another user.
-        let must_wait = |client: &&Principal| client.is_cluster_user() || self.is_stranger(client, &id);
-        let user = principal.filter(|_| self.node.other_nodes.is_in_cluster()).filter(must_wait).cloned();
-        if question.is_none() && resuming.is_none() && user.is_none() {
+        // A node that was suspended or cut off may have missed a ban, a new password or the removal of a user. Such a
+        // login must not claim the client id, which disconnects the device that uses it and can end its session.
+        let to_confirm = principal.filter(|_| self.node.other_nodes.is_in_cluster()).cloned();
+        let must_wait = |client: &Principal| self.needs_confirmation(client, &id) || !self.has_recent_access();
+        if question.is_none() && resuming.is_none() && !to_confirm.as_ref().is_some_and(must_wait) {
+            // The node may have caught up only after the authentication.
+            if let Some(reason) = to_confirm.and_then(|_| self.reason_to_leave(conn)) {
+                return vec![Event::Attached(Err(reason))];
+            }
             return self.take_session(conn, id, request, Rulings::ALLOWED, None);
         }
         let (me, shard, turn) = (conn.me, Rc::clone(self), Some(self.take_turn(conn, &id)));
@@ -184,8 +188,8 @@ impl Shard {
                 Some(client) => Box::pin(shard.precheck(&client, &id)).await,
                 None => None,
             };
-            if let Some(user) = user
-                && let Err(error) = shard.confirm_before_claim(me, &user, &id).await
+            if let Some(client) = to_confirm
+                && let Err(error) = Box::pin(shard.confirm_before_claim(me, &client, &id)).await
             {
                 return shard.finish_attach(me, id, false, Err(error));
             }
@@ -204,6 +208,29 @@ impl Shard {
         ConnectionNumber(self.node.newest_order().number)
     }
 
+    /// Returns whether this node's users, rules and bans are recent enough for a login to go ahead without a wait.
+    fn has_recent_access(&self) -> bool {
+        self.node.confirmation.covers_delivery(self.node.clock.now()) && self.node.refresh_access_if_behind()
+    }
+
+    /// Returns whether a login always has to pass [`Self::confirm_login`].
+    fn needs_confirmation(&self, client: &Principal, id: &ClientKey) -> bool {
+        client.is_cluster_user() || self.is_stranger(client, id)
+    }
+
+    /// Waits until a login may go ahead unconfirmed, so that clients without a stored session can connect while only
+    /// the route store has no quorum. Never returns for other logins.
+    async fn until_exempt(&self, client: &Principal, id: &ClientKey) {
+        if !self.needs_confirmation(client, id) && !self.node.may_have_session(id).await {
+            // After a partition, the route store may answer later than the session store.
+            tokio::time::sleep(self.node.confirmation.timeout().min(FRESH_WAIT) / 2).await;
+            if !self.node.may_have_session(id).await {
+                return;
+            }
+        }
+        std::future::pending::<()>().await;
+    }
+
     /// Confirms a login. If its session seems to belong to another user, also waits until this node knows the owner.
     async fn confirm_before_claim(
         self: &Rc<Self>,
@@ -212,7 +239,11 @@ impl Shard {
         id: &ClientKey,
     ) -> Result<(), AttachError> {
         let deadline = tokio::time::Instant::now() + FRESH_WAIT;
-        self.confirm_login(me, Some(client), deadline).await?;
+        tokio::select! {
+            biased;
+            confirmed = self.confirm_login(me, client, deadline) => confirmed?,
+            () = self.until_exempt(client, id) => return Ok(()),
+        }
         if !self.is_stranger(client, id) {
             return Ok(());
         }
@@ -253,11 +284,11 @@ impl Shard {
     async fn confirm_login(
         self: &Rc<Self>,
         me: SessionRef,
-        client: Option<&Principal>,
+        client: &Principal,
         deadline: tokio::time::Instant,
     ) -> Result<(), AttachError> {
         let is_confirmed = tokio::time::timeout_at(deadline, Box::pin(self.confirm_access(me))).await == Ok(true);
-        if is_confirmed && !client.is_some_and(Principal::has_outdated_password) {
+        if is_confirmed && !client.has_outdated_password() {
             return Ok(());
         }
         Err(AttachError::Inbox(InboxError::Unavailable { cause: "its access could not be confirmed".to_owned() }))
@@ -348,19 +379,13 @@ impl Shard {
             self.kick(&id, older, ReasonCode::SessionTakenOver).await;
         }
         if let Some(announcement) = announcement {
-            let deadline = tokio::time::Instant::now() + FRESH_WAIT;
-            // A node that was cut off may have missed a ban, or a new user whose session it must not give away.
-            let needs_current_access = async {
-                let is_cluster_user = reviewed.as_ref().is_some_and(Principal::is_cluster_user);
-                // With renamed users, the node must know the session in order to find the name of its owner.
-                let asks_leader = !owner.is_empty() && (!is_cluster_user || self.node.owners.has_renames());
-                asks_leader && self.node.may_have_session(&id).await
+            // With renamed users, the node must know the session in order to find the name of its owner.
+            let learn_session = async {
+                if !owner.is_empty() && self.node.owners.has_renames() {
+                    self.node.may_have_session(&id).await;
+                }
             };
-            if tokio::join!(announcement.arrived(), Box::pin(needs_current_access)).1 {
-                // `take_session` still borrows the connection if nothing has had to wait so far.
-                tokio::task::yield_now().await;
-                self.confirm_login(me, reviewed.as_ref(), deadline).await?;
-            }
+            tokio::join!(announcement.arrived(), Box::pin(learn_session));
             // The store takes the request for a new one, although each of these waits may have outlasted a partition.
             if self.is_login_over(me) {
                 return Err(AttachError::Superseded);

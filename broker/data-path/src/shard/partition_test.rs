@@ -1,6 +1,7 @@
 //! Tests of client ids that are used on several nodes, for example on both sides of a network partition.
 
 use super::detach_test::with_will;
+use crate::records::counters;
 use crate::testing::{Cluster, Device, Fate, Member, clean, persistent, publish, until};
 use async_trait::async_trait;
 use base_types::{ClientId, ClientKey, QoS, TenantId};
@@ -244,10 +245,11 @@ async fn a_login_that_is_abandoned_while_its_node_catches_up_leaves_the_session_
 
     to_inboxes.is_electing.store(true, Ordering::Relaxed);
     cluster.skip(Duration::from_secs(1));
+    let before = node.clock.now();
     let abandoned = Device::begin(*at, Connect { clean_start: true, ..owner() }).await;
-    until("the login has claimed its client id", || node.registry.find(&id).is_some()).await;
+    until("the login waits for a confirmation", || node.confirmation.is_wanted_since(before)).await;
     give_up(&cluster, abandoned, &mut others).await;
     to_inboxes.is_electing.store(false, Ordering::Relaxed);
-    until("the login has ended", || node.registry.find(&id).is_none()).await;
+    until("the login is dropped", || node.metrics.node().refused.get(counters::TRANSPORT_CLOSED) == 1).await;
     assert_eq!(node.inbox.incarnation(&id), session);
 }

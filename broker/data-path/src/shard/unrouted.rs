@@ -373,6 +373,7 @@ mod tests {
         let mut other = cluster.connect(0, clean(Version::V5, "other")).await;
         let mut publisher = cluster.connect(0, clean(Version::V5, "publisher")).await;
         member.to_inboxes.is_electing.store(true, Ordering::Relaxed);
+        until("the confirmation is outdated", || !member.node.confirmation.is_confirmed(member.node.clock.now())).await;
         let large = |id| Publish { payload: Bytes::from(vec![0; 200_000]), ..publish("t", "", QoS::AtLeastOnce, id) };
         let sending = tokio::spawn(async move {
             for id in 1..=180 {
