@@ -150,6 +150,11 @@ impl Tenants {
         self.generations.load().get(id).copied().unwrap_or(0)
     }
 
+    /// Returns the generation of each name whose tenant was ever deleted.
+    pub fn generations(&self) -> Arc<HashMap<TenantId, u32>> {
+        self.generations.load_full()
+    }
+
     /// Sets the generation of each name whose tenant was ever deleted, and returns whether any has changed.
     pub fn set_generations(&self, generations: &Arc<HashMap<TenantId, u32>>) -> bool {
         // The lock keeps `find` from adding a tenant with an outdated copy.

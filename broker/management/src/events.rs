@@ -50,6 +50,7 @@ mod tests {
             address: None,
             since_millis: None,
             is_offline: false,
+            generation: 0,
             cause: None,
             topic: None,
             count: 1,

@@ -482,6 +482,7 @@ mod tests {
             count,
             since_millis: None,
             is_offline: false,
+            generation: 0,
             text: text.into(),
         }
     }

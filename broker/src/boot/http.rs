@@ -11,6 +11,7 @@ use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 use base_kv::Host;
 use base_task::Supervisor;
+use base_types::TenantId;
 use hermod_data_path::delivery::node::Node;
 use management::{Management, Problem};
 use mqtt_auth::ClusterUsers;
@@ -77,7 +78,9 @@ pub(super) fn serve(
     gate.listen(move |tenant, change| {
         // The text can contain a client id or topic of 64 KiB.
         let text = change.chars().take(CHANGE_MAX).collect();
-        changed.events.record_change(changed.calendar.wall(), tenant, text);
+        let tenant = tenant.and_then(|tenant| TenantId::new(tenant.to_owned()).ok());
+        let generation = tenant.as_ref().map_or(0, |tenant| changed.tenants.generation(tenant));
+        changed.events.record_change(changed.calendar.wall(), tenant.as_ref(), generation, text);
     });
     let state = ApiState { metrics: Arc::clone(&node.metrics), logs: Some(logs), gate: Arc::clone(&gate) };
     let tokens_are_current = from_fn_with_state((Arc::clone(&gate), Arc::clone(&ready.metadata)), with_current_tokens);

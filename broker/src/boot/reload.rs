@@ -118,7 +118,7 @@ impl Reloader {
         } else {
             info!("{text}");
         }
-        self.node.events.record_change(self.node.calendar.wall(), None, text);
+        self.node.events.record_change(self.node.calendar.wall(), None, 0, text);
         // An unchanged key leaves alone a level that an operator has set through the API.
         let new_level = &self.loaded.config.log.level;
         if *new_level != level

@@ -1,13 +1,14 @@
 //! Finds events and the steps of traces for operators, also those of nodes that are gone.
 
 use super::Nodes;
-use super::incidents::of_events;
+use super::incidents::{self, of_events};
+use crate::services::editor::{DELETED, deletion_of};
 use crate::services::errors::refused;
 use crate::services::history::{self, READ_MAX};
 use base_task::isolated;
 use base_types::TenantId;
 use hermod_data_path::records::events::combined;
-use management::model::{Event, EventSearch, OfGoneNodes, Trace, TraceSearch};
+use management::model::{Event, EventSearch, Incidents, OfGoneNodes, Trace, TraceSearch};
 use management::{Ask, AskError, Question, ask};
 use std::sync::Arc;
 
@@ -19,17 +20,23 @@ impl Nodes {
         Ok(trace)
     }
 
-    /// Returns the time at which a tenant took over the name of a deleted one, whose events it must not see (P13). A
-    /// node that was cut off has served the deleted tenant until it learned of the deletion, which may be later.
-    pub(super) fn reused_at(&self, tenant: &TenantId) -> u64 {
-        let learned = self.node.events.forgotten_at(tenant).map_or(0, |at| at.0 + 1);
-        self.services.tenants.reused_at(tenant).map_or(0, |at| at.0.max(learned))
+    /// Hides the events of the other tenants with this name (P13). While a name is not in use, only the cluster's
+    /// operators can ask, and they see the deleted tenant's events. The time of the reuse also covers a deletion that
+    /// began no generation, because it was interrupted or a node ran 0.3.0.
+    pub(super) fn since_reuse(&self, tenant: &TenantId, search: EventSearch) -> EventSearch {
+        let is_deleted = self.metadata.view().cached_row(&deletion_of(tenant)).is_some_and(|row| row.value == DELETED);
+        // Searches in all tenants name the default one, which can't be deleted.
+        if is_deleted || *tenant == TenantId::default() {
+            return search;
+        }
+        let since_millis = search.since_millis.max(self.services.tenants.reused_at(tenant).map(|at| at.0));
+        EventSearch { generation: Some(self.node.tenants.generation(tenant)), since_millis, ..search }
     }
 
-    /// Limits a search to the time since [`Self::reused_at`].
-    pub(super) fn since_reuse(&self, tenant: &TenantId, search: EventSearch) -> EventSearch {
-        let reused_at = Some(self.reused_at(tenant)).filter(|at| *at > 0);
-        EventSearch { since_millis: search.since_millis.max(reused_at), ..search }
+    /// Returns the incidents of a tenant on this node since a time.
+    pub(super) fn tenant_incidents(&self, tenant: &TenantId, since_millis: u64) -> Incidents {
+        let own = self.since_reuse(tenant, EventSearch { since_millis: Some(since_millis), ..EventSearch::default() });
+        incidents::since(&self.node, Some(tenant), own.generation, own.since_millis.unwrap_or(since_millis))
     }
 
     /// Returns events of this node, the newest first.

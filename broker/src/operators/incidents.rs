@@ -15,17 +15,21 @@ use std::sync::Arc;
 const CLIENTS: usize = 20;
 
 /// Returns the incidents of this node since a time, in milliseconds since 1970. Without a tenant, returns those of all
-/// tenants.
-pub(super) fn since(node: &Node, tenant: Option<&TenantId>, since_millis: u64) -> Incidents {
+/// tenants. With a generation, leaves out the events of other ones.
+pub(super) fn since(node: &Node, tenant: Option<&TenantId>, generation: Option<u32>, since_millis: u64) -> Incidents {
     let mut queues = node.queues.report().named.clone();
     queues.retain(|queue| tenant.is_none_or(|tenant| other_tenant(tenant) == queue.tenant));
-    Incidents { queues, unheard: unheard(node, tenant, since_millis), ..incidents(&node.events, tenant, since_millis) }
+    let of_clients = incidents(&node.events, tenant, generation, since_millis);
+    Incidents { queues, unheard: unheard(node, tenant, since_millis), ..of_clients }
 }
 
 /// Returns the lost messages, refused logins and other problems of clients since a time.
-fn incidents(events: &Events, tenant: Option<&TenantId>, since_millis: u64) -> Incidents {
+fn incidents(events: &Events, tenant: Option<&TenantId>, generation: Option<u32>, since_millis: u64) -> Incidents {
     let tenant = tenant.map(other_tenant);
-    let is_of_tenant = |event: &Event| tenant.as_ref().is_none_or(|tenant| *tenant == event.tenant);
+    let is_of_tenant = |event: &Event| {
+        tenant.as_ref().is_none_or(|tenant| *tenant == event.tenant)
+            && generation.is_none_or(|generation| generation == event.generation)
+    };
     summarize(|kind| events.recent(kind, since_millis, usize::MAX, |event| event.event == kind && is_of_tenant(event)))
 }
 
@@ -89,6 +93,17 @@ mod tests {
     use hermod_data_path::records::events::EventClient;
 
     #[test]
+    fn a_tenant_has_no_incidents_of_another_one_with_its_name() {
+        let (events, acme) = (Events::default(), TenantId::new("acme").unwrap());
+        for (generation, count) in [(0, 10), (1, 20), (2, 40)] {
+            let who = EventClient { tenant: Some(&acme), generation, ..EventClient::default() };
+            events.record_client(WallMs(1), EventKind::Dropped, who, "expired", count, String::new());
+        }
+        let lost = |generation| incidents(&events, Some(&acme), generation, 0).lost.events[0].count;
+        assert_eq!([lost(Some(1)), lost(None)], [20, 70]);
+    }
+
+    #[test]
     fn thousands_of_losing_clients_make_a_short_answer_with_the_worst_ones() {
         let events = Events::default();
         for at in 0..6000 {
@@ -98,7 +113,7 @@ mod tests {
             events.record_client(WallMs(at), EventKind::Dropped, who, "expired", count, String::new());
             events.record_client(WallMs(at), EventKind::Connected, who, "", 1, String::new());
         }
-        let Incidents { lost, refused, .. } = incidents(&events, None, 0);
+        let Incidents { lost, refused, .. } = incidents(&events, None, None, 0);
         assert_eq!((lost.events.len(), lost.others["expired"], refused.events.len()), (CLIENTS, 2980, 0));
         let worst = lost.events.iter().max_by_key(|event| event.count).unwrap();
         assert_eq!((worst.client_id.as_deref(), worst.count, worst.at_millis), (Some("c7"), 2000, 7));

@@ -245,7 +245,8 @@ pub(super) async fn check_conditions(node: &Node, entrance: Entrance) -> Result<
 
 /// Reports a message for which its tenant has no room, and returns the error.
 fn over_quota(node: &Node, tenant: &Tenant, shortage: Shortage, message: &Message) -> AskError {
-    let who = EventClient { tenant: Some(&tenant.id), topic: message.topic.as_str(), ..EventClient::default() };
+    let (generation, topic) = (node.tenants.generation(&tenant.id), message.topic.as_str());
+    let who = EventClient { tenant: Some(&tenant.id), generation, topic, ..EventClient::default() };
     node.report_shortage(tenant, shortage, who, format_args!("refused a message from the HTTP API"));
     AskError::conflict(shortage.text())
 }

@@ -91,7 +91,8 @@ async fn of_sleeper(
     let is_new = options.is_some() && view.subscriptions.iter().all(|(old, _)| *old != filter);
     if is_new && !tenant.grant_persistent_subscription() {
         let (shortage, topic) = (Shortage::Quota(Quota::PersistentSubscriptions), &filter.to_text());
-        let who = EventClient { tenant: Some(&id.tenant), client: Some(&id.client), topic, ..EventClient::default() };
+        let (generation, client) = (node.tenants.generation(&id.tenant), Some(&id.client));
+        let who = EventClient { tenant: Some(&id.tenant), generation, client, topic, ..EventClient::default() };
         let client = id.client.as_str();
         node.report_shortage(&tenant, shortage, who, format_args!("refused a subscription of client {client:?}"));
         return Err(NotChanged::Wrong(shortage.text().to_owned()));

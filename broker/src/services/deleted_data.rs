@@ -9,7 +9,6 @@ use management::AskError;
 use management::words::shell;
 use metadata_store::{Draft, Key, Row, Scope, Table, View};
 use serde::{Deserialize, Serialize};
-use std::cell::Cell;
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 use stream_api::Stream;
@@ -107,9 +106,8 @@ pub(crate) fn record(draft: &mut Draft<'_>, tenant: &TenantId, counted: (&[Range
     draft.put(key, serde_json::to_string(&all).unwrap_or_default(), None);
 }
 
-/// Puts the records of all tenants into force. A damaged one locks its tenant, and removes nothing. `is_start`
-/// says that these are the first records since the node started, so it has not served their deleted tenants.
-fn apply(node: &Node, records: impl Iterator<Item = (TenantId, String)>, is_start: bool) {
+/// Puts the records of all tenants into force. A damaged one locks its tenant, and removes nothing.
+fn apply(node: &Node, records: impl Iterator<Item = (TenantId, String)>) {
     let (mut sessions, mut generations, mut damaged) =
         (HashMap::new(), HashMap::<TenantId, u32>::new(), HashSet::new());
     for (tenant, value) in records {
@@ -136,7 +134,7 @@ fn apply(node: &Node, records: impl Iterator<Item = (TenantId, String)>, is_star
     let before = node.tenants.damaged_deletions.load_full();
     node.tenants.damaged_deletions.store(Arc::new(before.union(&damaged).cloned().collect()));
     let newly_deleted: Vec<TenantId> = (generations.iter())
-        .filter(|(tenant, generation)| !is_start && **generation > node.tenants.generation(tenant))
+        .filter(|(tenant, generation)| **generation > node.tenants.generation(tenant))
         .map(|(tenant, _)| tenant.clone())
         .collect();
     // The clients of a tenant with a damaged record must not seem to belong to another one, or they lose their wills.
@@ -157,14 +155,12 @@ fn apply(node: &Node, records: impl Iterator<Item = (TenantId, String)>, is_star
 /// Keeps the records in force on this node. Call it before the settings are watched, which enable a tenant again.
 pub(super) fn serve(view: &Arc<View>, node: &Arc<Node>) {
     let (weak_view, weak_node) = (Arc::downgrade(view), Arc::downgrade(node));
-    let is_first = Cell::new(true);
     view.watch(Table::Deletions, move |changes| {
-        let is_start = is_first.replace(false);
         if changes.iter().any(|change| is_record(&change.key))
             && let Some((view, node)) = weak_view.upgrade().zip(weak_node.upgrade())
         {
             let rows = view.cached(&Scope::Table(Table::Deletions)).into_iter();
-            apply(&node, rows.filter(|(key, _)| is_record(key)).map(|(key, row)| (key.tenant, row.value)), is_start);
+            apply(&node, rows.filter(|(key, _)| is_record(key)).map(|(key, row)| (key.tenant, row.value)));
         }
     });
 }
@@ -199,7 +195,7 @@ mod tests {
     }
 
     fn apply_one(node: &Node, value: &str) {
-        apply(node, [(TenantId::default(), value.to_owned())].into_iter(), false);
+        apply(node, [(TenantId::default(), value.to_owned())].into_iter());
     }
 
     #[tokio::test]
@@ -244,7 +240,6 @@ mod tests {
 
         apply_one(node, r#"{"sessions":{},"generation":1}"#);
         assert_eq!(seen(), [false; 4]);
-        assert!(node.events.forgotten_at(&id).is_some());
     }
 
     #[tokio::test]
@@ -263,12 +258,17 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_restart_hides_no_events_of_a_later_tenant() {
+    async fn an_event_has_the_generation_in_which_its_client_has_logged_in() {
         let cluster = Cluster::start(1).await;
         let node = &cluster.members[0].node;
-        for is_start in [true, false] {
-            apply(node, [(TenantId::default(), r#"{"sessions":{},"generation":1}"#.to_owned())].into_iter(), is_start);
-            assert!(node.events.forgotten_at(&TenantId::default()).is_none());
+        apply_one(node, r#"{"sessions":{},"generation":7}"#);
+        let mut events = node.events.listen();
+        let _device = cluster.connect(0, clean(Version::V5, "device")).await;
+        loop {
+            let news = events.recv().await.unwrap();
+            if news.event == EventKind::Connected {
+                return assert_eq!(news.generation, 7);
+            }
         }
     }
 

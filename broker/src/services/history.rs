@@ -16,6 +16,7 @@ use management::model::{Event, EventSearch, HistoryPage, JournalEnd, JournalPart
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt::Write;
+use std::num::NonZeroU32;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -181,6 +182,19 @@ fn line_of(moment: &Moment) -> String {
     serde_json::to_string(&line).unwrap_or_default()
 }
 
+/// An event in the journal. Its generation is no part of the JSON that operators and tenants get.
+#[derive(serde::Serialize)]
+struct StoredEvent<'a> {
+    #[serde(flatten)]
+    event: &'a Event,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    generation: Option<NonZeroU32>,
+}
+
+fn line_of_event(event: &Event) -> String {
+    serde_json::to_string(&StoredEvent { event, generation: NonZeroU32::new(event.generation) }).unwrap_or_default()
+}
+
 fn moment_of(line: &str) -> Option<Moment> {
     // The lines with events are objects.
     let line = line.starts_with('[').then(|| serde_json::from_str(line).ok())??;
@@ -312,7 +326,7 @@ impl History {
         for (kind, events) in [Kind::Clients, Kind::Node].into_iter().zip(node.events.take_new(WRITTEN_MAX)) {
             let mut lines = String::new();
             for event in events {
-                let _ = writeln!(lines, "{}", serde_json::to_string(&*event).unwrap_or_default());
+                let _ = writeln!(lines, "{}", line_of_event(&event));
             }
             if let Some(moment) = moment.filter(|_| kind == Kind::Node) {
                 let _ = writeln!(lines, "{}", line_of(moment));
@@ -328,7 +342,7 @@ impl History {
         let (history, restored) = (Arc::clone(&self), Arc::clone(&node));
         let _ = critical("history").spawn_blocking(move || history.restore(&restored)).await;
         let mut before = Totals::of(&node, &node.metrics.samples());
-        let mut losses = Losses::default();
+        let mut losses = Losses::new(&node);
         while !stop.is_cancelled() {
             let is_stopping = tokio::select! {
                 () = stop.cancelled() => true,
@@ -464,6 +478,22 @@ mod tests {
         );
         assert_eq!((found[0].count, found[0].since_millis, found[0].at_millis), (996, Some(2), 499));
         assert_eq!(found[0].text, "lost 996 messages since 00:00:00: not connected");
+    }
+
+    #[test]
+    fn the_journal_keeps_the_events_of_two_tenants_with_one_name_apart() {
+        let folder = tempfile::tempdir().unwrap();
+        let history = History::open(folder.path().to_owned(), format!("{:016x}", 1));
+        // Release 0.3.0 wrote such lines.
+        let old = json!({ "atMillis": 1, "node": "a", "event": "connected", "tenant": "t", "count": 1, "text": "" });
+        let event: Event = serde_json::from_value(old.clone()).unwrap();
+        let later = Event { generation: 1, ..event.clone() };
+        assert_eq!(json!(later), old);
+        history.journals.append(Kind::Clients, &format!("{old}\n{}\n", line_of_event(&later)), 1);
+        for wanted in [event, later] {
+            let search = EventSearch { generation: Some(wanted.generation), ..EventSearch::default() };
+            assert_eq!(history.events(&history.me, &search), [Arc::new(wanted)]);
+        }
     }
 
     /// Two nodes with 100 clients each run for 26 hours. One of them dies in the last minute.

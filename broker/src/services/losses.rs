@@ -38,19 +38,24 @@ struct Loss {
 #[derive(Debug, Default)]
 pub(super) struct Losses {
     logged: HashMap<(ClientKey, &'static str), Loss>,
-    /// Time of the last report, in milliseconds since 1970.
-    reported_at: u64,
+    /// Generations of the tenants' names at the last report.
+    generations: Arc<HashMap<TenantId, u32>>,
 }
 
 impl Losses {
+    pub(super) fn new(node: &Node) -> Self {
+        Self { logged: HashMap::new(), generations: node.tenants.generations() }
+    }
+
     /// Records events about the messages that were lost since the last call, and about denied requests. There is one
     /// event for each client and cause. Also logs the lost messages, at most once a minute for each client and cause.
     pub(super) fn report(&mut self, node: &Node) {
         let now = Instant::now();
-        let since = std::mem::replace(&mut self.reported_at, node.calendar.wall().0);
+        let present = node.tenants.generations();
+        let before = std::mem::replace(&mut self.generations, Arc::clone(&present));
         // The store's counts may be those of a tenant that was deleted since, so only the log gets them (P13).
         let (of_deleted, of_sessions): (Vec<_>, Vec<_>) = (node.inbox.take_losses().into_iter())
-            .partition(|(inbox, ..)| node.events.forgotten_at(&inbox.tenant).is_some_and(|at| at.0 >= since));
+            .partition(|(inbox, ..)| before.get(&inbox.tenant) != present.get(&inbox.tenant));
         for (inbox, cause, count) in of_deleted {
             self.add(now, inbox, cause.name(), count);
         }
@@ -64,7 +69,7 @@ impl Losses {
             let is_offline = is_absent(node, &lost.client, lost.cause);
             let offline = if is_offline { " while the client was offline" } else { "" };
             let text = format!("lost {}: {}{offline}", words::count(lost.count, "message"), lost_because(lost.cause));
-            record(node, EventKind::Dropped, &lost, is_offline, text);
+            record(node, &present, EventKind::Dropped, &lost, is_offline, text);
             let Counted { client, cause, count, .. } = lost;
             self.add(now, client, cause, count);
         }
@@ -77,7 +82,7 @@ impl Losses {
                 1 => format!("access rules denied the request to {cause} to {topic:?}"),
                 _ => format!("access rules denied the request to {cause} {count} times, for example to {topic:?}"),
             };
-            record(node, EventKind::Denied, &denied, false, text);
+            record(node, &present, EventKind::Denied, &denied, false, text);
         }
     }
 
@@ -154,11 +159,20 @@ fn log(node: &Node, client: &ClientKey, cause: &'static str, count: u64) {
     }
 }
 
-fn record(node: &Node, event: EventKind, counted: &Counted, is_offline: bool, text: String) {
+/// Records an event. `generations` must have been read before the counts were taken.
+fn record(
+    node: &Node,
+    generations: &HashMap<TenantId, u32>,
+    event: EventKind,
+    counted: &Counted,
+    is_offline: bool,
+    text: String,
+) {
     let Counted { client, cause, count, topic } = counted;
     let here = node.directory.find(client);
     let who = EventClient {
         tenant: Some(&client.tenant),
+        generation: generations.get(&client.tenant).copied().unwrap_or(0),
         client: Some(&client.client),
         user: here.as_ref().map_or("", |here| &here.user),
         address: here.as_ref().map(|here| here.address),

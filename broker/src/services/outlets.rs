@@ -67,11 +67,14 @@ pub(super) async fn to_subscribers(node: Arc<Node>, stop: CancellationToken) {
     }
 }
 
-/// Publishes an event to its subscribers. Returns false if there are none.
+/// Publishes an event to its subscribers. Returns false if its tenant has none.
 fn publish(node: &Arc<Node>, event: &Event) -> bool {
     let Ok(topic) = TopicName::new(format!("$SYS/events/{}", event.event.name())) else { return false };
     // Clients learn only what happens in their own tenant.
     let tenant = event.tenant.clone().and_then(|tenant| TenantId::new(tenant).ok()).unwrap_or_default();
+    if event.tenant.is_some() && event.generation != node.tenants.generation(&tenant) {
+        return true;
+    }
     let message = Message {
         topic,
         payload: Bytes::new(),

@@ -13,7 +13,7 @@ impl Node {
     /// Clears or hides this node's records of a deleted tenant, so that a later one with its name can't see them. Call
     /// it once the new generation is in force, so that the old clients add nothing.
     pub fn forget_deleted(&self, tenant: &TenantId) {
-        self.events.forget(tenant, self.calendar.wall());
+        self.events.forget(tenant);
         self.trace.forget(tenant);
         self.queues.forget(tenant);
         if let Some(tenant) = self.tenants.known(tenant) {

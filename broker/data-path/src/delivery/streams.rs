@@ -145,7 +145,8 @@ impl Node {
             let (client, topic, stream) = (message.publisher.as_ref(), message.topic.as_str(), stream.name());
             let text = format!("refused a message on {topic:?} for the stream {stream}: {refusal}");
             warn!(tenant = tenant.as_str(), client = client.map(ClientId::as_str), stream, "{text}");
-            let who = EventClient { tenant: Some(tenant), client, topic, ..EventClient::default() };
+            let generation = self.tenants.generation(tenant);
+            let who = EventClient { tenant: Some(tenant), generation, client, topic, ..EventClient::default() };
             self.events.record_client(self.calendar.wall(), EventKind::Denied, who, counters::STREAM_REFUSED, 1, text);
         }
         refusal

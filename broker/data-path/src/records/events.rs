@@ -51,8 +51,6 @@ pub struct Events {
     /// Topics whose messages nobody receives.
     pub unheard: Unheard,
     pub traffic: Traffic,
-    /// See [`Self::forgotten_at`].
-    forgotten: Mutex<HashMap<TenantId, WallMs>>,
 }
 
 /// An event that has just been recorded.
@@ -99,6 +97,8 @@ fn list_for(kind: EventKind) -> (usize, usize) {
 pub struct EventClient<'a> {
     /// `None` if the event belongs to no tenant, or the tenant is not known.
     pub tenant: Option<&'a TenantId>,
+    /// See [`Event::generation`].
+    pub generation: u32,
     pub client: Option<&'a ClientId>,
     /// Verified user name; empty for anonymous clients.
     pub user: &'a str,
@@ -111,8 +111,8 @@ pub struct EventClient<'a> {
 
 impl Default for Events {
     fn default() -> Self {
-        let (node, kept, dropped, denied, unheard, traffic, forgotten) = Default::default();
-        Self { node, kept, news: broadcast::Sender::new(LISTENER_QUEUE), dropped, denied, unheard, traffic, forgotten }
+        let (node, kept, dropped, denied, unheard, traffic) = Default::default();
+        Self { node, kept, news: broadcast::Sender::new(LISTENER_QUEUE), dropped, denied, unheard, traffic }
     }
 }
 
@@ -175,6 +175,7 @@ impl Events {
                 address: who.address.map(text_of),
                 since_millis: None,
                 is_offline: who.is_offline,
+                generation: who.generation,
                 cause: (!cause.is_empty()).then(|| cause.to_owned()),
                 topic: (!who.topic.is_empty()).then(|| short(who.topic)),
                 count,
@@ -189,9 +190,8 @@ impl Events {
     }
 
     /// Adds a change by an operator to the list. `tenant` is the one that the change is about, if there is one.
-    pub fn record_change(&self, at: WallMs, tenant: Option<&str>, text: String) {
-        let tenant = tenant.and_then(|tenant| TenantId::new(tenant.to_owned()).ok());
-        let who = EventClient { tenant: tenant.as_ref(), ..EventClient::default() };
+    pub fn record_change(&self, at: WallMs, tenant: Option<&TenantId>, generation: u32, text: String) {
+        let who = EventClient { tenant, generation, ..EventClient::default() };
         self.record_client(at, EventKind::Changed, who, "", 1, text);
     }
 
@@ -213,18 +213,12 @@ impl Events {
     }
 
     /// Forgets the topics of a deleted tenant, and its counts that are no events yet. The events stay for operators.
-    pub(crate) fn forget(&self, tenant: &TenantId, now: WallMs) {
-        self.forgotten.lock().insert(tenant.detached(), now);
+    pub(crate) fn forget(&self, tenant: &TenantId) {
         for tally in [&self.dropped, &self.denied] {
             tally.0.lock().retain(|(client, _), _| client.tenant != *tenant);
         }
         self.unheard.forget(tenant);
         self.traffic.forget(tenant);
-    }
-
-    /// Returns the time at which this node learned of a tenant's last deletion, unless that was before its start.
-    pub fn forgotten_at(&self, tenant: &TenantId) -> Option<WallMs> {
-        self.forgotten.lock().get(tenant).copied()
     }
 
     /// Returns a receiver for events that are recorded from now on.
@@ -300,7 +294,7 @@ pub fn combined(found: Vec<Arc<Event>>, search: &EventSearch) -> Vec<Event> {
 
 /// Returns a function that tells whether an event matches a search.
 pub fn matcher(search: &EventSearch) -> impl Fn(&Event) -> bool {
-    let EventSearch { event: kind, before_millis, since_millis, .. } = *search;
+    let EventSearch { event: kind, generation, before_millis, since_millis, .. } = *search;
     let client = search.client_id.as_deref().map(short);
     let part = search.search.as_ref().map(|part| part.to_lowercase());
     // Another tenant may have a client with the same id.
@@ -311,6 +305,7 @@ pub fn matcher(search: &EventSearch) -> impl Fn(&Event) -> bool {
         let texts = [&event.client_id, &event.user, &event.address];
         let has_part = |part: &String| texts.into_iter().flatten().any(|text| text.to_lowercase().contains(part));
         tenant.as_ref().is_none_or(is_of)
+            && generation.is_none_or(|generation| event.generation == generation)
             && client.as_ref().is_none_or(|client| event.client_id.as_ref() == Some(client))
             && kind.is_none_or(|kind| event.event == kind)
             && before_millis.is_none_or(|before| event.at_millis < before)

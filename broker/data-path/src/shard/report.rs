@@ -63,6 +63,7 @@ impl Conn {
         let is_logged_in = self.identity.accepted.is_some() || self.identity.principal.is_some();
         EventClient {
             tenant: (is_logged_in && !self.identity.is_of_other_generation()).then_some(&self.identity.tenant.id),
+            generation: self.identity.generation(),
             client: self.session.client_id(),
             user: &self.identity.user,
             address: Some(self.peer.addr),
@@ -151,7 +152,8 @@ impl Shard {
         // The administrator of a tenant sees the wrong passwords of its users.
         let is_unknown = who.tenant.is_none() && !conn.identity.is_of_other_generation();
         let named = if is_unknown { self.node.access.tenant_of_login(who.user) } else { None };
-        let who = EventClient { tenant: who.tenant.or(named.as_ref()), ..who };
+        let generation = named.as_ref().map_or(who.generation, |tenant| self.node.tenants.generation(tenant));
+        let who = EventClient { tenant: who.tenant.or(named.as_ref()), generation, ..who };
         self.node.events.record_client(self.node.calendar.wall(), event, who, cause, 1, text);
     }
 

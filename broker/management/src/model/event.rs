@@ -112,6 +112,10 @@ pub struct Event {
     /// Whether a full queue has dropped messages while its client was not connected.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_offline: bool,
+    /// Generation of the tenant's name, which tells a deleted tenant from a later one. Only the journal stores it.
+    #[serde(default, skip_serializing)]
+    #[schemars(skip)]
+    pub generation: u32,
     /// Full description of the event.
     pub text: String,
 }
@@ -123,6 +127,9 @@ pub struct EventSearch {
     /// Only events of this tenant. If missing, events of all tenants, or those of `clientId` in the default tenant.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub tenant: Option<String>,
+    /// Only events of this [generation](Event::generation). The node that searches sets it.
+    #[serde(skip)]
+    pub generation: Option<u32>,
     /// Only events of this client.
     pub client_id: Option<String>,
     /// Part of the client id, user name or address. Upper and lower case make no difference.
