@@ -2,7 +2,7 @@
 
 use super::Nodes;
 use super::messages::{check_conditions, publish_message};
-use crate::services::deletions::{Deletions, deleted_at};
+use crate::services::deletions::{Deletions, latest_deletion};
 use crate::services::errors::not_retained;
 use base_types::{ClientId, ClientKey, Message, SubscriptionFilter, SubscriptionOptions, TenantId, WallMs};
 use base64ct::{Base64, Encoding};
@@ -105,15 +105,16 @@ impl Nodes {
     }
 
     /// Returns the number under which the session store remembers an import. The store skips what it remembers, so the
-    /// number differs for each tenant, and after a tenant was deleted.
+    /// number differs for each tenant, and after each deletion of a tenant, which ends sessions even if it is
+    /// interrupted.
     fn source_in(&self, tenant: &TenantId, source: u64) -> u64 {
-        // Enabling a deleted tenant must not change the number. Only an unfinished deletion has no time of its own.
-        let since = deleted_at(self.metadata.view(), tenant).or_else(|| self.services.tenants.reused_at(tenant));
-        match since.map_or(0, |at| at.0) {
+        let deletion = match latest_deletion(self.metadata.view(), tenant) {
             // Earlier releases have recorded their imports under this number.
-            0 if *tenant == TenantId::default() => source,
-            since => stable_hash(&format!("{source} {since} {}", tenant.as_str())),
-        }
+            None if *tenant == TenantId::default() => return source,
+            None => "0".to_owned(),
+            Some(version) => format!("{}-{}", version.node.0, version.number),
+        };
+        stable_hash(&format!("{source} {deletion} {}", tenant.as_str()))
     }
 
     /// Returns the message of a PUBLISH packet, and the packet itself.

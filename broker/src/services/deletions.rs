@@ -74,6 +74,11 @@ pub(crate) fn deleted_at(view: &View, tenant: &TenantId) -> Option<WallMs> {
     rows.iter().filter_map(|(key, row)| time_in(key, row)).max()
 }
 
+/// Returns the transaction that has last begun or finished the deletion of a tenant, even if it was enabled since.
+pub(crate) fn latest_deletion(view: &View, tenant: &TenantId) -> Option<Version> {
+    view.cached_row(&deletion_of(tenant)).map(|row| row.created)
+}
+
 /// Returns whether a tenant was deleted after `moment`, and its name was enabled again.
 pub(crate) fn is_reused_since(view: &View, tenant: &str, moment: WallMs) -> bool {
     TenantId::new(tenant.to_owned()).is_ok_and(|tenant| {

@@ -114,10 +114,9 @@ pub(crate) async fn confirm_deletion(store: &Store, tenant: &TenantId) -> Result
 
 /// Begins to delete a tenant: disables it, removes its tokens, and keeps anybody from adding users or tokens.
 pub(crate) fn begin_deletion(draft: &mut Draft<'_>, tenant: &TenantId) {
-    // A pending deletion must not hit a later tenant with this name.
-    drop(draft.get(&deletion_of(tenant)));
+    // A pending deletion must not hit a later tenant with this name, and `latest_deletion` needs a new row.
+    draft.replace(deletion_of(tenant), DELETED.to_owned(), None);
     draft.put(key(tenant, ENABLED), json!("false").to_string(), None);
-    draft.put(deletion_of(tenant), DELETED.to_owned(), None);
     draft.clear(Table::Tokens, tenant);
     draft.mark_as_revocation();
 }

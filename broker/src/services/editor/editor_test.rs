@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::services::deleted_data;
-use crate::services::deletions::Deletions;
+use crate::services::deletions::{Deletions, latest_deletion};
 use crate::services::recheck;
 use crate::services::tenants::{begin_deletion, confirm_deletion, finish_deletion};
 use base_kv_api::testing::MemGroup;
@@ -241,6 +241,20 @@ async fn a_writer_learns_of_each_later_deletion_of_its_tenant_or_fails() {
     assert!(is_stopped(Some("acme")).await && is_stopped(None).await, "the name was reused");
     assert!(!is_stopped(Some("other")).await);
     assert!(Deletions::learn(&nodes.cut_off, Some("acme")).await.is_err());
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_import_can_tell_each_interrupted_deletion_from_the_one_before() {
+    let nodes = Partition::new().await;
+    let latest = || latest_deletion(nodes.leader.view(), &acme());
+    for _ in 0..2 {
+        let before = latest();
+        nodes.commit(|draft| begin_deletion(draft, &acme())).await;
+        let begun = latest();
+        assert_ne!(begun, before);
+        nodes.commit(|draft| draft.put(deletion_of(&acme()), REUSED.to_owned(), None)).await;
+        assert_eq!(latest(), begun, "a repeated import would add its messages again");
+    }
 }
 
 #[tokio::test(start_paused = true)]
