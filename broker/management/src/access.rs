@@ -96,12 +96,30 @@ pub(crate) async fn confirm_token(
         let response = next.run(Request::from_parts(parts, body)).await;
         return recheck_reader(&management, peer, &headers).await.map(|()| response);
     }
+    let (caller, request) = receive(&management, needs, parts, body).await?;
+    management.cluster.confirm_token(&caller).await?;
+    Ok(next.run(request).await)
+}
+
+/// Rechecks the caller's token before the handler of a write that must work without a quorum.
+pub(crate) async fn recheck_writer(
+    State((management, needs)): State<(Arc<Management>, Role)>,
+    request: Request,
+    next: Next,
+) -> Result<Response, Problem> {
+    let (parts, body) = request.into_parts();
+    let (caller, request) = receive(&management, needs, parts, body).await?;
+    management.cluster.recheck_token(&caller).await?;
+    Ok(next.run(request).await)
+}
+
+/// Returns the caller of a write and its whole request. A check of the token would be outdated if the body could arrive
+/// after it.
+async fn receive(management: &Management, needs: Role, parts: Parts, body: Body) -> Result<(Caller, Request), Problem> {
     let caller = management.gate.open_for_tenants(needs, address(&parts)?, &parts.headers)?;
-    // The confirmation would be outdated if the body could arrive after it.
     let body = Bytes::from_request(Request::from_parts(parts.clone(), body), &()).await;
     let body = body.map_err(|rejection| Problem::Refused(rejection.status(), rejection.body_text()))?;
-    management.cluster.confirm_token(&caller).await?;
-    Ok(next.run(Request::from_parts(parts, Body::from(body))).await)
+    Ok((caller, Request::from_parts(parts, Body::from(body))))
 }
 
 /// Rechecks the token of a request for `/metrics`, which has the metrics of tenants and streams only for a viewer.

@@ -34,10 +34,10 @@ pub(super) fn routes() -> [Route; 6] {
             },
         ),
         Route::new(POST, "/clients/{clientId}/disconnect", Operate, "Disconnects a client")
-            .act(async |it, caller, of: OneClient| disconnect(it, caller, vec![of.client_id]).await)
+            .act(async |it, caller, of: OneClient| change(it, caller, Change::Disconnect, vec![of.client_id]).await)
             .without_quorum(),
         Route::new(POST, "/clients/disconnect", Operate, "Disconnects clients")
-            .take(async |it, caller, of: Named| disconnect(it, caller, of.client_ids).await)
+            .take(async |it, caller, of: Named| change(it, caller, Change::Disconnect, of.client_ids).await)
             .without_quorum(),
         Route::new(POST, "/clients/end-sessions", Operate, end)
             .take(async |it, caller, of: Named| change(it, caller, Change::EndSession, of.client_ids).await),
@@ -91,13 +91,6 @@ struct ViewOptions {
 pub(crate) enum Change {
     Disconnect,
     EndSession,
-}
-
-/// Disconnects clients. A node without quorum passes this on to other nodes, whose clients may be newer than the
-/// removal of the token.
-async fn disconnect(management: Arc<Management>, caller: Caller, client_ids: Vec<String>) -> Result<Done, Problem> {
-    management.cluster.recheck_token(&caller).await?;
-    change(management, caller, Change::Disconnect, client_ids).await
 }
 
 async fn change(

@@ -15,7 +15,7 @@ pub(super) fn routes() -> [Route; 5] {
     use Role::{Administer, Operate, View};
     [
         // The node checks the token itself, and knows whether the message needs a quorum.
-        Route::new(POST, "/publish", Operate, "Publishes a message").take(publish).without_quorum(),
+        Route::new(POST, "/publish", Operate, "Publishes a message").take(publish).checks_token(),
         Route::new(POST, "/import", Administer, "Adds sessions and retained messages of another broker").take(import),
         Route::new(GET, "/subscriptions", View, "Lists the clients that would receive a message")
             .read(async |management, OfTopic { topic }| messages::receivers(&*management.cluster, topic).await),

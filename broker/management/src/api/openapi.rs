@@ -3,7 +3,7 @@
 
 use super::{BODY_MAX, Content, Management, Parameters, Problem};
 use crate::Ask;
-use crate::access::{confirm_token, enter, open};
+use crate::access::{confirm_token, enter, open, recheck_writer};
 use crate::model::Changed;
 use axum::extract::{DefaultBodyLimit, FromRequest, FromRequestParts, Request, State};
 use axum::handler::Handler;
@@ -69,9 +69,19 @@ pub(super) struct Route {
     is_in_tenant: bool,
     /// Whether requests can ask for [`REQUIRE_COMMIT`].
     commits: bool,
-    /// Whether requests pass [`confirm_token`].
-    confirms_token: bool,
+    token_check: TokenCheck,
     handler: MethodRouter<Arc<Management>>,
+}
+
+/// Check that refuses a token whose removal this node has missed.
+#[derive(Clone, Copy)]
+enum TokenCheck {
+    /// See [`confirm_token`].
+    Confirm,
+    /// See [`recheck_writer`].
+    Recheck,
+    /// The operation checks the token itself.
+    Own,
 }
 
 impl Route {
@@ -95,7 +105,7 @@ impl Route {
             answer,
             is_in_tenant: false,
             commits: false,
-            confirms_token: true,
+            token_check: TokenCheck::Confirm,
             handler,
         }
     }
@@ -195,13 +205,18 @@ impl Route {
     /// Lets requests have the parameter [`REQUIRE_COMMIT`]. The route must respond with [`Changed`]. Its change may
     /// stay pending, and the commit checks the token.
     pub(super) fn commits(self) -> Self {
-        Self { commits: true, handler: self.handler.layer(from_fn(take_require_commit)), ..self }.without_quorum()
+        Self { commits: true, handler: self.handler.layer(from_fn(take_require_commit)), ..self }.checks_token()
     }
 
-    /// Exempts the route from [`confirm_token`], so that it works on a node without quorum. Such a node may accept a
-    /// removed token.
+    /// Lets a write work on a node without quorum. Such a node accepts a removed token for the whole cluster, unless it
+    /// reaches a node that knows of the removal.
     pub(super) fn without_quorum(self) -> Self {
-        Self { confirms_token: false, ..self }
+        Self { token_check: TokenCheck::Recheck, ..self }
+    }
+
+    /// Leaves the check for a removed token to the operation.
+    pub(super) fn checks_token(self) -> Self {
+        Self { token_check: TokenCheck::Own, ..self }
     }
 
     /// Refuses requests that name a tenant, because their sender may expect to change only that one.
@@ -255,12 +270,16 @@ impl Route {
         Self { handler: self.handler.route_layer(from_fn(check)), ..self }
     }
 
-    /// Lets requests pass [`confirm_token`], unless the route is public or works
-    /// [without quorum](Self::without_quorum).
+    /// Lets requests pass the [`TokenCheck`] of the route, unless it is public.
     fn guarded(self, management: &Arc<Management>) -> Self {
-        let Some(needs) = self.needs.filter(|_| self.confirms_token) else { return self };
+        let Some(needs) = self.needs else { return self };
         let state = (Arc::clone(management), needs);
-        Self { handler: self.handler.route_layer(from_fn_with_state(state, confirm_token)), ..self }
+        let handler = match self.token_check {
+            TokenCheck::Confirm => self.handler.route_layer(from_fn_with_state(state, confirm_token)),
+            TokenCheck::Recheck => self.handler.route_layer(from_fn_with_state(state, recheck_writer)),
+            TokenCheck::Own => self.handler,
+        };
+        Self { handler, ..self }
     }
 
     /// If the path of `other` matches a value of this route's last parameter, as `/users/import` does for

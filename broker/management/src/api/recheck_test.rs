@@ -149,8 +149,19 @@ async fn a_public_route_does_not_depend_on_the_token() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_removed_token_disconnects_no_client() {
-    for request in ["POST /api/v1/clients/c/disconnect?tenant=acme", "DELETE /kill"] {
-        assert_eq!(send(request, removed()).await.0, 401, "{request}");
+async fn a_write_that_needs_no_quorum_is_refused_if_its_token_fails_the_recheck() {
+    for request in [
+        "DELETE /kill",
+        "POST /api/v1/clients/c/disconnect?tenant=acme",
+        "POST /api/v1/nodes/one/drain",
+        "POST /api/v1/regions/west/promotion",
+        "POST /cluster/evict",
+        "POST /recovery/archive/create",
+        "POST /recovery/archive/delete",
+        "POST /recovery/run",
+        "PUT /store/balancer/rules",
+    ] {
+        let node = Arc::new(Stale { verdict: removed(), has_read: AtomicBool::new(true), tenant: None });
+        assert_eq!(send_to(node, request).await.0, 401, "{request}");
     }
 }
