@@ -6,12 +6,22 @@
 
 use crate::command::Command;
 use crate::schema::{self, KeyKind};
-use base_kv_api::{KvError, KvRead, Visit};
+use base_kv_api::{KvError, KvRead, RangeId, Visit};
 use base_types::TenantId;
 use bytes::Bytes;
 use parking_lot::RwLock;
 use std::collections::HashMap;
 use std::sync::Arc;
+
+/// Maximum distance between two generations. A name can still be deleted a million times.
+const STEP_MAX: u64 = 4096;
+
+/// Returns the generation that the Raft group `group` begins after `latest`. The step is 1 until the first recovery,
+/// and then comes from the random bits of the epoch, so that the two sides of a split brain choose different numbers.
+pub(crate) fn next(latest: u32, group: Option<RangeId>) -> u32 {
+    let step = group.map_or(0, |group| group.epoch.saturating_sub(1) % STEP_MAX) + 1;
+    latest.saturating_add(u32::try_from(step).unwrap_or(1))
+}
 
 /// Generations of the names whose tenants were deleted.
 #[derive(Debug, Default)]

@@ -204,6 +204,18 @@ async fn a_generation_begins_only_without_messages_and_keeps_those_of_a_node_tha
 }
 
 #[tokio::test]
+async fn the_sides_of_a_split_brain_begin_different_generations() {
+    let first = RangeId { id: 0, lineage: 1, epoch: 1 };
+    let mut begun = Vec::new();
+    for group in [first, first.recovered(WallMs(5), 0, 100), first.promoted(WallMs(5), 0, 200)] {
+        let side = Replica::over(MemSpace::default(), 1_000, false);
+        side.host.lock().group = Some(group);
+        begun.extend(side.store.begin_generation(&tenant("t"), 0).await.unwrap());
+    }
+    assert_eq!(begun, [1, 100, 200]);
+}
+
+#[tokio::test]
 async fn a_full_disk_refuses_messages_but_neither_a_removal_nor_a_new_generation() {
     let (replica, id) = (Replica::recovered().await, tenant("t"));
     replica.host.lock().is_disk_full = true;

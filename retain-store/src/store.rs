@@ -440,7 +440,7 @@ impl RetainStore {
         self.fresh().await?;
         let read = self.range.read(&mut |keys| generations::stored(tenant, keys).map(|it| latest = latest.max(it)));
         read.map_err(unreadable)?;
-        let generation = latest.saturating_add(1);
+        let generation = generations::next(latest, self.range.lineage());
         match reply(self.range.mutate_from_reserve(Command::encode_begin(tenant, generation)).await)? {
             Reply::Outdated => Ok(None),
             reply => changed(reply, None).map(|()| Some(generation)),

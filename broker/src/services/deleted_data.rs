@@ -133,17 +133,21 @@ fn apply(node: &Node, records: impl Iterator<Item = (TenantId, String)>) {
     let is_any_damaged = !damaged.is_empty();
     let before = node.tenants.damaged_deletions.load_full();
     node.tenants.damaged_deletions.store(Arc::new(before.union(&damaged).cloned().collect()));
-    let newly_deleted: Vec<TenantId> = (generations.iter())
-        .filter(|(tenant, generation)| **generation > node.tenants.generation(tenant))
-        .map(|(tenant, _)| tenant.clone())
-        .collect();
     // The clients of a tenant with a damaged record must not seem to belong to another one, or they lose their wills.
     let last_known = damaged.iter().map(|tenant| (tenant.clone(), node.tenants.generation(tenant)));
     let of_clients: HashMap<_, _> = generations.clone().into_iter().chain(last_known).collect();
+    // A name also changes hands if its generation falls, because a recovery is undone.
+    let known = node.tenants.generations();
+    let replaced: HashSet<TenantId> = known
+        .keys()
+        .chain(of_clients.keys())
+        .filter(|id| known.get(*id).unwrap_or(&0) != of_clients.get(*id).unwrap_or(&0))
+        .cloned()
+        .collect();
     let generations = Arc::new(generations);
     node.retain.set_generations(Arc::clone(&generations));
     let is_any_replaced = node.tenants.set_generations(&Arc::new(of_clients));
-    newly_deleted.iter().for_each(|tenant| node.forget_deleted(tenant));
+    replaced.iter().for_each(|tenant| node.forget_deleted(tenant));
     node.inbox.streams().set_generations(generations);
     node.tenants.deleted.store(Arc::new(sessions));
     node.tenants.damaged_deletions.store(Arc::new(damaged));
@@ -220,7 +224,18 @@ mod tests {
 
     #[tokio::test]
     async fn a_later_tenant_sees_no_topics_steps_totals_or_clients_of_one_whose_deletion_a_node_has_missed() {
+        assert_records_are_forgotten(0, 1).await;
+    }
+
+    #[tokio::test]
+    async fn a_tenant_sees_no_topics_steps_totals_or_clients_of_the_other_side_of_a_split_brain() {
+        assert_records_are_forgotten(100, 1).await;
+    }
+
+    async fn assert_records_are_forgotten(earlier: u32, later: u32) {
         let cluster = Cluster::start(1).await;
+        let record = |generation: u32| format!(r#"{{"sessions":{{}},"generation":{generation}}}"#);
+        apply_one(&cluster.members[0].node, &record(earlier));
         let (node, id, second) = (&cluster.members[0].node, TenantId::default(), Duration::from_secs(1));
         let trace = |after: Option<String>| {
             let search = TraceSearch { client: Some("old".to_owned()), topic: None, after };
@@ -238,7 +253,7 @@ mod tests {
         node.events.traffic.turn_over(second);
         until("all is recorded", || seen() == [true; 4]).await;
 
-        apply_one(node, r#"{"sessions":{},"generation":1}"#);
+        apply_one(node, &record(later));
         assert_eq!(seen(), [false; 4]);
     }
 
