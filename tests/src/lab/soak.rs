@@ -29,6 +29,7 @@ mod successors;
 mod survivors;
 mod tenants;
 mod tokens;
+mod undone;
 mod upgrade;
 mod wills;
 

@@ -158,7 +158,11 @@ pub(super) static KINDS: &[Kind] = &[
         "recover",
         Disasters,
         disasters::recover,
-        &[("old", &["returns", "gone", "diverged"]), ("writes", &["nothing", "deleted-tenant", "deleted-stream"]), HOW],
+        &[
+            ("old", &["returns", "gone", "diverged"]),
+            ("writes", &["nothing", "deleted-tenant", "deleted-stream", "subscribe", "unsubscribe", "routes", "wills"]),
+            HOW,
+        ],
     ),
     action(
         "recover-one-store",

@@ -5,6 +5,7 @@ use super::archives::Diverged;
 use super::faults::FaultKind;
 use super::site::{CLIENTS, RUN, Site, TIMEOUT};
 use super::successors::Succession;
+use super::undone::{Change, change_at_recovered_node};
 use super::{access, archives, bridge, groups, revivals, setup, streams, tenants};
 use crate::lab::checker::Loss;
 use crate::wire::{Connect, Level};
@@ -94,7 +95,10 @@ pub(super) fn restore_cluster(site: &mut Site<'_>) -> io::Result<()> {
 /// their data win, and nothing may be lost.
 pub(super) fn recover(site: &mut Site<'_>) -> io::Result<()> {
     if site.cuts_off() {
-        return recover_by_mistake(site);
+        return match Change::of(site) {
+            Some(change) => site.without_fault(|site| change_at_recovered_node(site, change)),
+            None => recover_by_mistake(site),
+        };
     }
     let is_planted = site.setup.is("plant", "dropped-retained");
     let diverged = if site.step.is("old", "diverged") { site.without_fault(Diverged::create)? } else { None };
@@ -185,7 +189,7 @@ pub(super) enum Recovered {
 
 /// Runs `hermod recover --yes` at a cut-off node, and repeats it while the node is unsure that the others are lost.
 /// Fails if the command is refused for any other reason.
-pub(super) fn recover_cut_off(site: &mut Site<'_>, node: usize) -> io::Result<Recovered> {
+pub(super) fn recover_cut_off(site: &mut Site<'_>, node: usize, options: &[&str]) -> io::Result<Recovered> {
     const UNSURE: [&str; 6] = [
         "did not answer in time",
         "ended before its reply",
@@ -195,7 +199,7 @@ pub(super) fn recover_cut_off(site: &mut Site<'_>, node: usize) -> io::Result<Re
         "have changed since `hermod recover` showed them",
     ];
     loop {
-        let command = site.cluster.command_as("cut-off", node, &["recover", "--yes"])?;
+        let command = site.cluster.command_as("cut-off", node, &[["recover", "--yes"].as_slice(), options].concat())?;
         let (is_success, output) = site.outcome(command)?;
         site.note(format!("  `hermod recover --yes` says: {}", output.lines().last().unwrap_or_default()));
         if site.victim().is_none() {

@@ -115,7 +115,7 @@ pub(super) fn read_through_undone_recovery(
     let (_, status) = site.run(&["status"])?;
     let is_spread = status.contains("8 of 8 ranges serve") && !status.contains("spreading");
     let node = site.while_cut_off(true, |site, node| {
-        let recovered = recover_cut_off(site, node)?;
+        let recovered = recover_cut_off(site, node, &[])?;
         meanwhile(site)?;
         if recovered == Recovered::WithoutMovedSessions {
             site.note("  the recovered node serves no reader, because it has missed the move of the sessions");

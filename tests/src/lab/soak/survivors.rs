@@ -96,7 +96,7 @@ pub(super) fn abandon_connects(site: &mut Site<'_>) -> io::Result<()> {
     }
     site.pass(Duration::from_secs(3))?;
 
-    for id in ids {
+    for id in &ids {
         let (name, topic) = (id.clone(), topic.clone());
         let queued = site.retry(move |mqtt, _| peek(mqtt, &name, &topic))?;
         if !queued.iter().any(|payload| payload == "acknowledged") {
@@ -105,18 +105,24 @@ pub(super) fn abandon_connects(site: &mut Site<'_>) -> io::Result<()> {
         if were_delayed && queued.iter().any(|payload| payload == "will") {
             site.load.report(Breach::TwoOwners, format!("{id} got the will of an abandoned CONNECT"));
         }
-        site.retry(move |mqtt, _| Client::connect(mqtt, &Connect::clean(Level::V5, &id))?.disconnect())?;
     }
-    Ok(())
+    end_sessions(site, ids)
+}
+
+/// Ends the sessions of anonymous devices.
+pub(super) fn end_sessions(site: &mut Site<'_>, ids: Vec<String>) -> io::Result<()> {
+    site.retry(move |mqtt, _| {
+        ids.iter().try_for_each(|id| Client::connect(mqtt, &Connect::clean(Level::V5, id))?.disconnect())
+    })
 }
 
 /// Returns an anonymous CONNECT, because that of a user would wait for the end of a cut before it has any effect.
-fn device(id: &str) -> Connect<'_> {
+pub(super) fn device(id: &str) -> Connect<'_> {
     Connect { session_expiry: 600, ..Connect::persistent(Level::V5, id) }
 }
 
 /// Connects a device that leaves its messages queued, and subscribes.
-fn resume(mqtt: SocketAddr, id: &str, topic: &str) -> io::Result<Client> {
+pub(super) fn resume(mqtt: SocketAddr, id: &str, topic: &str) -> io::Result<Client> {
     let mut client = Client::connect(mqtt, &device(id))?;
     client.leave_messages_queued();
     subscribe(&mut client, topic).map(|()| client)

@@ -1,0 +1,187 @@
+//! Uses a node that was recovered by mistake while its stores return to the quorum one by one. The quorum's sessions
+//! must miss no acknowledged message (P1), and get no will of the abandoned history (P5).
+
+use super::accounting::SETTLES;
+use super::disasters::recover_cut_off;
+use super::site::{Site, TIMEOUT};
+use super::streams::until_replicated;
+use super::survivors::{device, end_sessions, resume};
+use crate::lab::findings::Breach;
+use crate::wire::{self, Connect, Incoming, Level, Will};
+use crate::{Client, wait_until};
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::time::Duration;
+use std::{io, thread};
+
+/// Seconds after the cut over which the devices act. The stores return within this time, about 500 ms apart.
+const SECONDS: u32 = 8;
+/// Time between two devices.
+const GAP: Duration = Duration::from_millis(100);
+const DEVICES: u32 = 10 * SECONDS;
+const WILL: &str = "will";
+
+/// Action of the devices at the recovered node.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Change {
+    /// They renew their subscriptions, from sessions that are newer than those of the quorum.
+    Subscribe,
+    Unsubscribe,
+    /// They subscribe for the first time, and only the route store is recovered.
+    AddRoutes,
+    /// They leave wills that become due after the cut, and connect to the quorum.
+    LeaveWills,
+}
+
+impl Change {
+    /// Returns the change that the step asks for, unless its anonymous devices would exceed the default tenant's quota.
+    pub(super) fn of(site: &Site<'_>) -> Option<Self> {
+        let change = match site.step.get("writes") {
+            "subscribe" => Self::Subscribe,
+            "unsubscribe" => Self::Unsubscribe,
+            "routes" => Self::AddRoutes,
+            "wills" => Self::LeaveWills,
+            _ => return None,
+        };
+        site.setup.is("quotas", "no").then_some(change)
+    }
+}
+
+/// Recovers a cut-off node, and makes the change there just after the cut. No other client publishes at that node
+/// before the check, because a message would make it repair the routes.
+pub(super) fn change_at_recovered_node(site: &mut Site<'_>, change: Change) -> io::Result<()> {
+    let topic = site.fresh_name();
+    let ids: Vec<_> = (0..DEVICES).map(|number| format!("{topic}-{number}")).collect();
+    if matches!(change, Change::Subscribe | Change::Unsubscribe) {
+        let (ids, topic) = (ids.clone(), topic.clone());
+        site.retry(move |mqtt, _| ids.iter().try_for_each(|id| resume(mqtt, id, &topic)?.disconnect()))?;
+        until_replicated(site)?;
+    }
+    let (recovered, quorum, visitors, _connected) = site.while_cut_off(true, |site, node| {
+        recover_cut_off(site, node, if change == Change::AddRoutes { &["--store", "dist"] } else { &[] })?;
+        let (other, ids, topic) = (site.draw_working()?, ids.clone(), topic.clone());
+        let (recovered, quorum) = (site.cluster.mqtt(node), site.cluster.mqtt(other));
+        let (visitors, connected) = site.retry(move |_, _| match change {
+            Change::Subscribe => Ok((start_clean(recovered, &ids), Vec::new())),
+            Change::Unsubscribe | Change::AddRoutes => Ok((ids, Vec::new())),
+            Change::LeaveWills => leave_wills(recovered, quorum, &ids, &topic).map(|clients| (Vec::new(), clients)),
+        })?;
+        site.victim().ok_or_else(|| io::Error::other("the cut has ended before the devices were ready"))?;
+        Ok((recovered, quorum, visitors, connected))
+    })?;
+
+    let (numbers, to) = ((0..DEVICES / 2).map(|number| number.to_string()).collect::<Vec<_>>(), topic.clone());
+    let publisher = thread::spawn(move || staggered(&numbers, 2 * GAP, |number, _| publish(quorum, &to, number)));
+    let filter = topic.clone();
+    let visit = move |id: &str, _: u32| match change {
+        Change::Unsubscribe => Client::connect(recovered, &device(id))?.unsubscribe(&filter),
+        _ => resume(recovered, id, &filter).map(drop),
+    };
+    let served = site.beside_clients(TIMEOUT, move || names(staggered(&visitors, GAP, visit)))?;
+    let published = site.beside_clients(TIMEOUT, move || publisher.join().ok())?;
+    let published = names(published.ok_or_else(|| io::Error::other("a publisher has panicked"))?);
+    site.note(format!("  the recovered node serves {} devices after the cut", served.len()));
+    site.until_healthy()?;
+
+    // A new subscription is owed only the messages after its SUBACK.
+    let (devices, mut owed) = if change == Change::AddRoutes { (served, Vec::new()) } else { (ids.clone(), published) };
+    let to = topic.clone();
+    site.retry(move |_, _| publish(quorum, &to, "last"))?;
+    owed.push("last".to_owned());
+    for (breach, what) in site.retry(move |_, _| inspect(quorum, &devices, &topic, &owed))? {
+        site.load.report(breach, format!("after an undone recovery, {what}"));
+    }
+    site.load.direct_to(&site.members);
+    end_sessions(site, ids)
+}
+
+/// Calls `work` with each name and its position on a thread of its own, `gap` apart. Returns the successes.
+fn staggered<T: Send>(
+    names: &[String],
+    gap: Duration,
+    work: impl Fn(&str, u32) -> io::Result<T> + Sync,
+) -> Vec<(String, T)> {
+    let work = &work;
+    thread::scope(|scope| {
+        let mut threads = Vec::new();
+        for (name, position) in names.iter().zip(0..) {
+            threads.push(scope.spawn(move || work(name, position).map(|result| (name.clone(), result))));
+            thread::sleep(gap);
+        }
+        threads.into_iter().filter_map(|thread| thread.join().ok()?.ok()).collect()
+    })
+}
+
+fn names(successes: Vec<(String, ())>) -> Vec<String> {
+    successes.into_iter().map(|(name, ())| name).collect()
+}
+
+/// Gives devices new sessions, and returns those that got one. A recovered node may lack some session ranges.
+fn start_clean(mqtt: SocketAddr, ids: &[String]) -> Vec<String> {
+    let start = |id: &str, _: u32| Client::connect(mqtt, &Connect { clean: true, ..device(id) })?.disconnect();
+    names(staggered(ids, Duration::ZERO, start))
+}
+
+/// Moves devices to the quorum, and returns their new connections. The wills of the old ones become due [`GAP`] apart.
+fn leave_wills(from: SocketAddr, to: SocketAddr, ids: &[String], topic: &str) -> io::Result<Vec<Client>> {
+    let old = staggered(ids, Duration::ZERO, |id, position| {
+        let will = Some(Will { topic, payload: WILL, delay: 1 + position % SECONDS });
+        Client::connect(from, &Connect { will, ..device(id) })
+    });
+    let new = ids.iter().map(|id| resume(to, id, topic)).collect();
+    for connection in old {
+        drop(connection);
+        thread::sleep(GAP / SECONDS);
+    }
+    new
+}
+
+/// Publishes a QoS 1 message, which need not have a subscriber.
+fn publish(mqtt: SocketAddr, topic: &str, payload: &str) -> io::Result<()> {
+    let id = format!("{topic}-publisher-{payload}");
+    match Client::connect(mqtt, &Connect::clean(Level::V5, &id))?.publish(topic, payload, 1, false)? {
+        code @ 0x80.. => Err(io::Error::other(format!("a message to {topic} got the code {code:#x}"))),
+        _ => Ok(()),
+    }
+}
+
+/// Reads the queues of the devices, and returns the violations. A device without its subscription is owed nothing.
+fn inspect(mqtt: SocketAddr, ids: &[String], topic: &str, owed: &[String]) -> io::Result<Vec<(Breach, String)>> {
+    let mut devices = Vec::new();
+    for id in ids {
+        let mut client = Client::connect(mqtt, &device(id))?;
+        client.leave_messages_queued();
+        devices.push((id, client, BTreeSet::new()));
+    }
+    let missing = |received: &BTreeSet<String>| owed.iter().filter(|payload| !received.contains(*payload)).count();
+    let complete = wait_until("each device has its messages", SETTLES, || {
+        for (_, client, received) in &mut devices {
+            received.extend(client.drain()?.into_iter().map(|message| message.payload));
+        }
+        Ok(devices.iter().all(|(_, _, received)| missing(received) == 0))
+    });
+    complete.or_else(|error| if error.kind() == io::ErrorKind::TimedOut { Ok(()) } else { Err(error) })?;
+    let mut violations = Vec::new();
+    for (id, mut client, received) in devices {
+        if received.contains(WILL) {
+            violations.push((Breach::TwoOwners, format!("{id} got the will of a client that is connected")));
+        }
+        let count = missing(&received);
+        if count > 0 && was_subscribed(&mut client, topic)? {
+            violations.push((Breach::Lost, format!("{id} is subscribed, but lacks {count} acknowledged messages")));
+        }
+    }
+    Ok(violations)
+}
+
+/// Unsubscribes, and returns whether the session had the subscription.
+fn was_subscribed(client: &mut Client, topic: &str) -> io::Result<bool> {
+    let mut packet = Vec::new();
+    wire::unsubscribe(&mut packet, Level::V5, 1, topic);
+    client.send(&packet)?;
+    client.wait("an UNSUBACK", |incoming| match incoming {
+        Incoming::UnsubAck(_, [code @ (0 | 0x11)]) => Some(Ok(*code == 0)),
+        Incoming::UnsubAck(..) => Some(Err(io::Error::other("an UNSUBSCRIBE is refused"))),
+        _ => None,
+    })?
+}
