@@ -189,7 +189,7 @@ pub(super) static KINDS: &[Kind] = &[
         revocations::while_cut_off,
         &[
             ("reads", &["queue", "stream", "retained", "api"]),
-            ("writes", &["nothing", "retained", "in-flight", "awaiting-service", "deletion"]),
+            ("writes", &["nothing", "retained", "in-flight", "awaiting-service", "deletion", "clean-start"]),
         ],
     ),
     action(

@@ -95,6 +95,9 @@ pub(super) fn while_cut_off(site: &mut Site<'_>) -> io::Result<()> {
     if site.step.is("writes", "in-flight") {
         return site.without_fault(deny_retries);
     }
+    if site.step.is("writes", "clean-start") {
+        return site.without_fault(super::survivors::start_clean_while_banned);
+    }
     if site.step.is("writes", "deletion") {
         return site.without_fault(super::tokens::delete_disabled_tenant);
     }

@@ -4,18 +4,21 @@ use super::accounting::SETTLES;
 use super::faults::FaultKind;
 use super::revocations::subscribe;
 use super::site::{Site, TIMEOUT};
-use super::tenants::{add_user, login};
+use super::streams::until_replicated;
+use super::tenants::{add_user, ask, login};
 use crate::lab::findings::Breach;
 use crate::wire::{self, Connect, Level, Will};
 use crate::{Client, http_get};
+use serde_json::json;
 use std::io::{self, Write};
 use std::net::{SocketAddr, TcpStream};
+use std::thread;
 use std::time::Duration;
 
 const TOPIC: &str = "data";
 /// Time for which the cut goes on after the takeover. The node learns of the takeover if the cut ends sooner.
 const UNNOTICED: Duration = Duration::from_secs(3);
-/// Number of clients that abandon a CONNECT.
+/// Number of clients whose CONNECT waits at a node.
 const DEVICES: usize = 8;
 /// Value of `maxConnPerSec` in a run whose clients abandon CONNECTs at a suspended node.
 pub(super) const SLOW_ACCEPTS: usize = 100;
@@ -80,11 +83,7 @@ pub(super) fn abandon_connects(site: &mut Site<'_>) -> io::Result<()> {
     site.pass(Duration::from_secs(1))?;
     drop(abandoned);
 
-    let (devices, filter) = (ids.clone(), topic.clone());
-    site.retry(move |mqtt, _| {
-        devices.iter().try_for_each(|id| resume(mqtt, id, &filter)?.disconnect())?;
-        publish(&mut Client::connect(mqtt, &Connect::clean(Level::V5, &filter))?, &filter, "acknowledged")
-    })?;
+    queue_message(site, &ids, &topic)?;
     // If the fault has ended by itself, a CONNECT may have succeeded before the next one, and its will is due.
     let were_delayed = site.victim().is_some();
     site.end_fault()?;
@@ -107,6 +106,50 @@ pub(super) fn abandon_connects(site: &mut Site<'_>) -> io::Result<()> {
         }
     }
     end_sessions(site, ids)
+}
+
+/// Bans devices while a node is suspended, and lets their CONNECTs with Clean Start wait there. Their sessions must
+/// still have their messages when the bans end (P1).
+pub(super) fn start_clean_while_banned(site: &mut Site<'_>) -> io::Result<()> {
+    let (topic, node) = (site.fresh_name(), followers_first(site)[0]);
+    let ids: Vec<_> = (0..DEVICES).map(|number| format!("{topic}-{number}")).collect();
+    queue_message(site, &ids, &topic)?;
+    until_replicated(site)?;
+    site.strike(FaultKind::Hang, node, site.tolerable(TIMEOUT))?;
+    // After a shorter suspension, the node may read the bans before the CONNECTs.
+    site.pass(Duration::from_secs(4))?;
+    for id in &ids {
+        ask(site, "POST /api/v1/bans".to_owned(), json!({"kind": "client", "value": id}))?;
+    }
+    // A node that is back already may use its old rules for another 250 ms, and rightly accept a Clean Start.
+    if site.victim().is_some() {
+        let at = site.cluster.mqtt(node);
+        let start = |id: String| thread::spawn(move || Client::refused(at, &Connect { clean: true, ..device(&id) }));
+        let waiting: Vec<_> = ids.iter().cloned().map(start).collect();
+        site.pass(Duration::from_millis(500))?;
+        site.end_fault()?;
+        let codes: Vec<_> =
+            site.beside_clients(TIMEOUT, move || waiting.into_iter().map(|it| it.join().ok()?.ok()).collect())?;
+        site.note(format!("  the banned devices get the codes {codes:x?}"));
+    }
+    site.until_healthy()?;
+    for id in &ids {
+        site.insist_unless(&["ban", "remove", "client", id], &["is not banned"])?;
+        let (name, topic) = (id.clone(), topic.clone());
+        if !site.retry(move |mqtt, _| peek(mqtt, &name, &topic))?.iter().any(|payload| payload == "acknowledged") {
+            site.load.report(Breach::Lost, format!("a CONNECT of the banned client {id} has discarded its session"));
+        }
+    }
+    end_sessions(site, ids)
+}
+
+/// Subscribes devices to a topic, and queues the message `acknowledged` for them.
+fn queue_message(site: &mut Site<'_>, ids: &[String], topic: &str) -> io::Result<()> {
+    let (ids, topic) = (ids.to_vec(), topic.to_owned());
+    site.retry(move |mqtt, _| {
+        ids.iter().try_for_each(|id| resume(mqtt, id, &topic)?.disconnect())?;
+        publish(&mut Client::connect(mqtt, &Connect::clean(Level::V5, &topic))?, &topic, "acknowledged")
+    })
 }
 
 /// Ends the sessions of anonymous devices.
