@@ -268,9 +268,11 @@ fn overtake(service: &Service, from: SocketAddr, to: SocketAddr, tenant: &str, i
         let newer = asked.and_then(|()| resume(to));
         service.hold(false);
         let _older = older.join();
-        // If a takeover takes longer, the step only misses the violation.
-        thread::sleep(Duration::from_secs(1));
-        newer?.drain().map(drop)
+        // The older connection has its response. If it has taken the session, the store refuses this subscription.
+        let mut newer = newer?;
+        subscribe(&mut newer, id)?;
+        super::survivors::publish(&mut login(from, tenant, Connect::clean(Level::V5, "witness"))?, id, "stays")?;
+        newer.message().map(drop)
     })
 }
 
