@@ -94,6 +94,8 @@ struct Losses {
     own_end: AtomicBool,
     /// Whether appends don't tell the followers which entries are committed.
     commits: AtomicBool,
+    /// Time since which some answers to Raft messages are late, as if TCP had to send them again.
+    jitter: Mutex<Option<Instant>>,
 }
 
 struct Lossy {
@@ -132,6 +134,11 @@ impl Mesh for Lossy {
         }
         let has_no_commits = service == Service::RAFT && self.losses.commits.load(Ordering::Relaxed);
         let body = if has_no_commits { without_commits(body) } else { body };
+        let is_late = self.losses.jitter.lock().is_some_and(|since| since.elapsed().as_millis() % 500 < 200);
+        if service == Service::RAFT && is_late {
+            let answer = self.mesh.call(to, lane, service, body, deadline);
+            return Box::pin(async move { tokio::join!(answer, tokio::time::sleep(Duration::from_millis(200))).0 });
+        }
         let is_read = service == Service::RANGE && body.get(1) == Some(&kind::READ);
         if is_read && *self.losses.reads.lock() == Some(to) {
             return Box::pin(std::future::pending());
@@ -590,6 +597,11 @@ impl Cluster {
     /// Applies this fault to the next `commands` commands that a node forwards to the leader.
     pub(super) fn lose(&self, node: usize, loss: Loss, commands: u64) {
         *self.disks[node].losses.commands.lock() = Some((loss, commands));
+    }
+
+    /// Delays some answers to the Raft messages of a node by 200 ms.
+    pub(super) fn add_jitter(&self, node: usize) {
+        *self.disks[node].losses.jitter.lock() = Some(Instant::now());
     }
 
     /// Loses the questions of a node for the read index of another node.

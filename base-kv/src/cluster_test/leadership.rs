@@ -255,3 +255,35 @@ async fn followers_with_stalled_disks_are_no_working_majority() {
     assert_eq!(soon(reply).await, Ok(command(1)));
     cluster.shutdown().await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_leader_with_bad_connections_hands_over() {
+    let mut cluster = Cluster::of(3).await;
+    cluster.grow().await;
+    let leader = cluster.leader().await;
+    cluster.add_jitter(leader);
+    until("another node leads", || cluster.view(leader).role == Role::Follower).await;
+    cluster.shutdown().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn bad_connections_neither_undo_nor_block_a_switchover() {
+    let mut cluster = Cluster::of(3).await;
+    cluster.grow().await;
+    let leader = cluster.leader().await;
+    let before = cluster.view(leader);
+    let own = before.voters[&before.replica];
+    cluster.node(leader).set_standby_nodes(before.voters.values().copied().filter(|node| *node != own).collect());
+    cluster.add_jitter(leader);
+    tokio::time::sleep(Duration::from_secs(15)).await;
+    let after = cluster.view(leader);
+    assert_eq!((after.role, after.term), (Role::Leader, before.term), "the active region must keep the leadership");
+
+    let to = before.voters.keys().copied().find(|voter| *voter != before.replica).unwrap();
+    let transfer = Command::TransferLeader { range: before.range, to };
+    let refused = cluster.execute(leader, transfer.clone()).await;
+    assert!(matches!(refused, Err(ExecuteError::Unfit { .. })), "the voter must count as late: {refused:?}");
+    cluster.node(leader).set_standby_nodes([own].into());
+    cluster.execute(leader, transfer).await.unwrap();
+    cluster.shutdown().await;
+}

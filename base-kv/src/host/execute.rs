@@ -148,7 +148,9 @@ impl Host {
             Command::TransferLeader { range, to } => {
                 let leader = inner.led(store, range)?;
                 let node = leader.membership().membership().get_node(&to).map(|host| host.0);
-                // Such a node gives its leaderships away, so it seems to have room for more.
+                // A late node gives its leaderships away, so it seems to have room for more. It keeps those that it
+                // gets in a switchover.
+                let node = node.filter(|node| !inner.is_switchover(inner.shared.node, *node));
                 if node.is_some_and(|node| inner.shared.network.heartbeats.late().contains(&node)) {
                     return Err(ExecuteError::Unfit { replica: to, why: "answers heartbeats late again and again" });
                 }

@@ -42,13 +42,13 @@ use base_kv_api::{Coproc, FIRST_LOG_FORMAT, KvError, NEWEST_LOG_FORMAT, RangeId,
 use base_region::Term;
 use base_rpc::{MemHub, Mesh};
 use base_types::wire::Reader;
-use base_types::{Clock, NodeRun};
+use base_types::{Clock, NodeId, NodeRun};
 use databases::open_databases;
 use futures_util::future::BoxFuture;
 use notes::Note;
 use parking_lot::{Mutex, RwLock};
 use record::{Record, State, damaged, read_records};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -77,6 +77,8 @@ pub(crate) struct Inner {
     /// The term of this node, and of each running replica. Lock it after `replicas`.
     terms: Mutex<term::Terms>,
     ticker: Mutex<Option<AbortHandle>>,
+    /// The nodes in standby regions, see [`Host::set_standby_nodes`].
+    standby: Mutex<BTreeSet<NodeId>>,
     /// The disk takes long to write, or did so a short time ago.
     slow_disk: AtomicBool,
     /// The host is shutting down, so long operations have to end early.
@@ -213,6 +215,7 @@ impl Host {
             outside_metadata: Mutex::default(),
             terms: Mutex::new(terms),
             ticker: Mutex::default(),
+            standby: Mutex::default(),
             slow_disk: AtomicBool::new(false),
             closing: Arc::default(),
         };
@@ -322,6 +325,12 @@ impl Host {
     #[must_use]
     pub fn log_format(&self) -> &LogFormat {
         &self.inner.shared.log_format
+    }
+
+    /// Sets which nodes are in a standby region. They still vote during a switchover, but slow connections then neither
+    /// move leadership back to them nor keep it there.
+    pub fn set_standby_nodes(&self, nodes: BTreeSet<NodeId>) {
+        *self.inner.standby.lock() = nodes;
     }
 
     /// Returns a counter that changes whenever a replica is added or removed, or its role, leader, membership or fault

@@ -4,7 +4,9 @@
 use super::Inner;
 use super::archive::TRIM_EVERY;
 use crate::range::Replica;
+use base_kv_api::ReplicaId;
 use base_task::critical;
+use base_types::NodeId;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -38,6 +40,22 @@ impl Inner {
             let half = (self.shared.config.heartbeat / 2).max(Duration::from_millis(1));
             *ticker = Some(critical("Raft timer").long_lived().spawn(run(Arc::downgrade(self), half)).abort_handle());
         }
+    }
+
+    /// Returns whether a transfer of leadership between these nodes is a step of a switchover.
+    pub(super) fn is_switchover(&self, from: NodeId, to: NodeId) -> bool {
+        let standby = self.standby.lock();
+        standby.contains(&from) && !standby.contains(&to)
+    }
+
+    /// Returns the best next leader among the voters to which a transfer does not undo a switchover. The switchover
+    /// ends the wait for distant voters too, because it takes their votes away.
+    fn next_leader_over_bad_links(&self, replica: &Replica) -> Option<ReplicaId> {
+        let membership = replica.membership();
+        let keeps_switchover = |id: &ReplicaId| {
+            membership.membership().get_node(id).is_some_and(|host| !self.is_switchover(host.0, self.shared.node))
+        };
+        replica.possible_leaders().into_iter().find(keeps_switchover)
     }
 }
 
@@ -104,7 +122,7 @@ async fn run(inner: Weak<Inner>, half: Duration) {
             && handed_over.is_none_or(|at| now.duration_since(at) > HAND_OVER_AGAIN)
         {
             handed_over = Some(now);
-            replicas.values().for_each(|replica| step_back(replica, why));
+            replicas.values().for_each(|replica| step_back(replica, replica.next_leader(), why));
         }
         if odd {
             let late = inner.shared.network.heartbeats.late();
@@ -112,7 +130,11 @@ async fn run(inner: Weak<Inner>, half: Duration) {
             if late.len() > 1 && now >= may_blame_links {
                 for replica in replicas.values().filter(|replica| replica.leads_over(&late)) {
                     may_blame_links = now + BAD_LINKS_AGAIN;
-                    step_back(replica, "most voters are hard to reach from here");
+                    step_back(
+                        replica,
+                        inner.next_leader_over_bad_links(replica),
+                        "most voters are hard to reach from here",
+                    );
                 }
             }
             replicas.values().for_each(|replica| inner.ask_if_removed(replica));
@@ -153,9 +175,9 @@ impl Disk {
     }
 }
 
-/// Hands leadership to another replica because this one can't do its work.
-fn step_back(replica: &Arc<Replica>, why: &'static str) {
-    if let Some(to) = replica.next_leader() {
+/// Hands leadership to another replica, if there is one, because this one can't do its work.
+fn step_back(replica: &Arc<Replica>, to: Option<ReplicaId>, why: &'static str) {
+    if let Some(to) = to {
         tracing::warn!(store = replica.store, range = %replica.range, %to, why, "handing leadership of a range to another replica");
         let replica = Arc::clone(replica);
         critical("leader transfer").spawn(async move {

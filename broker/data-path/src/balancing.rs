@@ -6,7 +6,7 @@ use crate::sessions::{self, SESSIONS};
 use base_cluster::Cluster;
 use base_kv::{ExecuteError, Host, RangeSpec};
 use base_kv_api::RangeId;
-use base_kv_api::balance::{Command, Decision, Landscape};
+use base_kv_api::balance::{Command, Decision, Landscape, RegionState};
 use base_kv_api::recovery::{RecoveryReport, Survey};
 use base_kv_balance::{Controller, ProblemKind, diagnose};
 use inbox_store::{Division, InboxStore};
@@ -95,6 +95,10 @@ impl Balancing {
     async fn decide(&self, setting: &impl Setting) -> Duration {
         let began = Instant::now();
         let Some(mut landscape) = setting.observe() else { return rest(began, DECIDE_AGAIN).await };
+        // A node whose labels are unknown may be in the active region.
+        let known = landscape.nodes.iter().filter(|(_, node)| node.region_name().is_some());
+        let standby = known.filter(|(_, node)| node.region == RegionState::Standby);
+        self.host.set_standby_nodes(standby.map(|(id, _)| *id).collect());
         refuse_unsealed(&mut landscape, |id| self.inbox.replica_lacks_copies(id));
         // A balancer can be the code of a user. Clients are served without balancers too.
         let decide = || self.controller.lock().next(self.start.elapsed(), &landscape).0;
