@@ -67,6 +67,8 @@ impl Service {
     pub const RECOUNT: Self = Self(14);
     /// Exchanges the region record, and grants leases to serve.
     pub const REGIONS: Self = Self(15);
+    /// `broker`: age of the oldest retained message that the called node has routed, but not stored yet.
+    pub const RETAINING: Self = Self(16);
 }
 
 /// Reason why a call to another node has no reply.

@@ -15,8 +15,11 @@ mod receive;
 mod recount;
 #[cfg(test)]
 mod remote_test;
+mod retaining;
 mod retries;
 mod unconfirmed;
+
+pub(crate) use retaining::Unstored;
 
 use super::batch::{BatchMessage, BatchReader, BatchTarget, NodeBatch};
 use super::latest_connections::{LatestConnections, PublisherConnection};
@@ -33,6 +36,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use receive::Receiver;
 use recount::Responder;
+use retaining::{LagResponder, Retaining};
 use retries::Retries;
 use smallvec::SmallVec;
 use std::collections::HashMap;
@@ -64,6 +68,7 @@ pub struct OtherNodes {
     arrived: Mutex<HashMap<NodeId, (Incarnation, u64)>>,
     latest: LatestConnections,
     retries: Mutex<Retries>,
+    retaining: Retaining,
     node: OnceLock<Weak<Node>>,
 }
 
@@ -77,11 +82,11 @@ impl OtherNodes {
     /// Creates the object that exchanges messages with other nodes. It refuses their messages until
     /// [`OtherNodes::connect`] was called.
     pub(crate) fn new(mesh: Arc<dyn Mesh>, is_in_cluster: bool) -> Arc<Self> {
-        let (alive, known, arrived, latest, retries) = Default::default();
-        let remote =
-            Arc::new(Self { mesh, is_in_cluster, alive, known, arrived, latest, retries, node: OnceLock::new() });
+        let (alive, known, arrived, latest, retries, retaining, node) = Default::default();
+        let remote = Arc::new(Self { mesh, is_in_cluster, alive, known, arrived, latest, retries, retaining, node });
         remote.mesh.serve(Service::LIVE, Arc::new(Receiver(Arc::downgrade(&remote))));
         remote.mesh.serve(Service::RECOUNT, Arc::new(Responder(Arc::downgrade(&remote))));
+        remote.mesh.serve(Service::RETAINING, Arc::new(LagResponder(Arc::downgrade(&remote))));
         remote
     }
 

@@ -7,6 +7,7 @@ use super::unanswered::NO_SPACE;
 use super::{Moment, Shard};
 use crate::delivery::commits::{Commit, Commits};
 use crate::delivery::publish::Dispatched;
+use crate::delivery::remote::Unstored;
 use crate::records::counters;
 use crate::tenants::backlog::Load;
 use base_types::Message;
@@ -31,6 +32,8 @@ pub(super) struct Committing {
     pub(super) traced: Option<Arc<Message>>,
     /// Place of this message and the earlier ones of its step in the backlog of the tenant.
     pub(super) load: Option<Box<Load>>,
+    /// Keeps subscribers from getting an older retained message as a correction while this one is being stored.
+    pub(super) unstored: Option<Arc<Unstored>>,
 }
 
 impl Shard {
@@ -73,7 +76,7 @@ impl Shard {
         };
         loop {
             let next = conn.borrow_mut().rare().publishing.committing.pop_front();
-            let Some(Committing { op, bytes, dispatched, deferred, traced, load }) = next else {
+            let Some(Committing { op, bytes, dispatched, deferred, traced, load, unstored }) = next else {
                 if !done.is_empty() {
                     pass_on(&mut done);
                     continue;
@@ -113,6 +116,7 @@ impl Shard {
                     outcome.for_publisher = BUSY;
                 }
             }
+            drop(unstored);
             if let Some(message) = traced {
                 let is_retained = outcome.is_retained && message.retain;
                 self.trace_stored(&conn.borrow().identity.tenant.id, &message, outcome.inboxes, is_retained);

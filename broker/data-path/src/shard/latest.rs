@@ -10,9 +10,10 @@
 //!   already queued at the SUBSCRIBE may be older, so it does not count.
 //! - If clients of several nodes publish to a topic at the same moment, the last message in the queue may be older than
 //!   the retained one. So once the queue is empty and the topic has had no message for a second, the connection
-//!   compares the two. If they differ, the retained message may be the older one instead, because its Raft group is
-//!   behind or elects a leader. So the connection waits until that group works, compares again a second later, and only
-//!   then sends the retained message too.
+//!   compares the two. If they differ, the retained message may be the older one instead, because a node is still
+//!   storing the newer one, or the Raft group is behind or elects a leader. So the connection waits until the nodes
+//!   have stored their messages and that group works, compares again a second later, and only then sends the retained
+//!   message too.
 
 mod parting;
 
@@ -86,9 +87,9 @@ struct Sent {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Check {
     First,
-    /// The two messages differed. The next comparison waits until the store of the retained messages works.
+    /// The two messages differed. The next comparison waits until the store of the retained messages has caught up.
     Differed,
-    /// That store has worked since, so another difference is real.
+    /// That store has caught up with the sent message, so another difference is real.
     Last,
 }
 
@@ -179,10 +180,10 @@ impl Latest {
         }
     }
 
-    /// Records that the store of the retained messages works. Topics with a difference are compared again a second
-    /// later.
-    fn check_again(&mut self, now: Instant) {
-        for sent in self.topics.values_mut().filter(|sent| sent.check == Check::Differed) {
+    /// Records that this node has the retained messages that were routed before `until`. Topics with a difference and
+    /// no later message are compared again a second later.
+    fn check_again(&mut self, now: Instant, until: Instant) {
+        for sent in self.topics.values_mut().filter(|sent| sent.check == Check::Differed && sent.at < until) {
             (sent.at, sent.check) = (now, Check::Last);
         }
     }
@@ -258,8 +259,11 @@ impl Shard {
         let Some(conn) = self.find(me) else { return false };
         let Some((id, version)) = conn.borrow().inbox() else { return false };
         let has_differed = conn.borrow_mut().rare().latest.topics.values().any(|sent| sent.check == Check::Differed);
-        if has_differed && self.node.retain.fresh().await.is_ok() {
-            conn.borrow_mut().rare().latest.check_again(self.node.clock.now());
+        if has_differed
+            && let Some(until) = self.node.other_nodes.retained_until(self.node.clock.now()).await
+            && self.node.retain.fresh().await.is_ok()
+        {
+            conn.borrow_mut().rare().latest.check_again(self.node.clock.now(), until);
         }
         let read_upto = conn.borrow_mut().rare().latest.read_upto;
         let rest = self.node.inbox.fetch(&id, version, read_upto, 1, 1).await;
@@ -435,6 +439,42 @@ mod tests {
         retain(&cluster, "newest").await;
         range.is_electing.store(false, Ordering::Relaxed);
         assert_eq!(subscriber.payload().await, "newest");
+    }
+
+    /// The publisher's node has queued a message, and does not hear of that commit for a while.
+    async fn waits_for_the_node_of_the_publisher(leaves: bool) {
+        let cluster = Cluster::start(2).await;
+        let mut subscriber = subscriber(&cluster, "old").await;
+        let mut publisher = cluster.connect(1, persistent(Version::V5, "publisher")).await;
+        let (node, inboxes) = (&cluster.members[0].node, &cluster.members[1].to_inboxes);
+        inboxes.doom("newest", Fate::Unheard);
+        publisher.send(Packet::Publish(Publish { retain: true, ..publish("t", "newest", QoS::ExactlyOnce, 1) })).await;
+        assert_eq!(subscriber.payload().await, "newest");
+        let due = node.clock.now() + if leaves { 2 * SILENT } else { 4 * SILENT };
+        let is_waiting = || node.other_nodes.asked_for_retaining().is_some_and(|at| at > due);
+        if leaves {
+            subscriber.send(Packet::Disconnect(Default::default())).await;
+            subscriber.closed().await;
+            subscriber = cluster.connect(0, persistent(Version::V5, "subscriber")).await;
+        }
+        tokio::select! {
+            () = until("the node still waits when a correction would be due", is_waiting) => {}
+            payload = subscriber.payload() => panic!("the subscriber got {payload:?} after the newest message"),
+        }
+        inboxes.release().await;
+        assert!(matches!(publisher.answer().await, Some(Packet::PubRec(_))));
+        queue(&cluster, "older").await;
+        assert_eq!([subscriber.payload().await, subscriber.payload().await], ["older", "newest"]);
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn an_old_retained_message_does_not_follow_one_that_another_node_is_still_storing() {
+        waits_for_the_node_of_the_publisher(false).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn an_old_retained_message_is_not_queued_for_a_client_that_leaves_while_a_new_one_is_stored() {
+        waits_for_the_node_of_the_publisher(true).await;
     }
 
     fn retained(topic: &'static str, payload: &'static str) -> Publish {

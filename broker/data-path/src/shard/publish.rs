@@ -250,6 +250,7 @@ impl Shard {
         }
         let path = self.choose_path(batch, &message);
         let is_deferred = Self::must_defer(batch, inbound);
+        let unstored = message.retain.then(|| self.node.other_nodes.begin_retaining(batch.at.now));
         let bytes = message.cost();
         let is_traced = batch.conn.borrow().is_traced(&self.node.trace);
         let publication = Publication {
@@ -305,7 +306,7 @@ impl Shard {
         self.node.open.enter(bytes);
         batch.committing_weight += weight;
         let traced = is_traced.then_some(message);
-        batch.committing.push(Committing { op, bytes, dispatched, deferred, traced, load: None });
+        batch.committing.push(Committing { op, bytes, dispatched, deferred, traced, load: None, unstored });
     }
 
     /// Refuses a message that got no permit. A message with QoS 0 gets a permit instead, but is not retained.

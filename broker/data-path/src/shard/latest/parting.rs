@@ -9,17 +9,21 @@ use foldhash::HashMap;
 use futures_util::future::join_all;
 use inbox_api::{Insert, SessionVersion};
 use std::rc::Rc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// Limits for the search of the unread messages, which delays the release of the session.
 const SEARCH_MAX: Duration = Duration::from_millis(250);
 const PAGE_ENTRIES: usize = 1024;
 const PAGE_BYTES: usize = 256 * 1024;
+/// Limit for the wait until all nodes have stored their retained messages.
+const STORING_MAX: Duration = Duration::from_secs(30);
 
 /// Topics whose retained message differed from the last one that a client got before it left.
 pub(in crate::shard) struct Differences {
     owner: (ClientKey, SessionVersion),
     read_upto: u64,
+    /// Time at which the client got its last message on these topics.
+    sent_at: Instant,
     corrections: HashMap<TopicName, Insert>,
 }
 
@@ -31,7 +35,8 @@ impl Shard {
         let corrections: HashMap<_, _> =
             topics.filter_map(|(topic, sent)| Some((topic.clone(), self.compare(conn, topic, *sent)?))).collect();
         let owner = conn.inbox().filter(|_| !corrections.is_empty())?;
-        Some(Box::new(Differences { owner, read_upto: latest.read_upto, corrections }))
+        let sent_at = corrections.keys().filter_map(|topic| latest.topics.get(topic)).map(|sent| sent.at).max()?;
+        Some(Box::new(Differences { owner, read_upto: latest.read_upto, sent_at, corrections }))
     }
 
     /// Starts to correct the topics that have no unread message. Call this before the session is released.
@@ -43,7 +48,7 @@ impl Shard {
 
     /// Removes the topics that the next connection compares itself. Returns whether others remain.
     async fn remove_unread(&self, differences: &mut Differences) -> bool {
-        let Differences { owner: (id, version), read_upto, corrections } = differences;
+        let Differences { owner: (id, version), read_upto, corrections, .. } = differences;
         while !corrections.is_empty()
             && let Ok(unread) = self.node.inbox.fetch(id, *version, *read_upto, PAGE_ENTRIES, PAGE_BYTES).await
         {
@@ -54,10 +59,15 @@ impl Shard {
         false
     }
 
-    /// Queues the retained messages that are still the same a second after their store has worked.
+    /// Queues the retained messages that are still the same a second after their store has caught up.
     async fn correct_lasting(self: Rc<Self>, differences: Box<Differences>) {
-        let Differences { owner: (id, _), corrections, .. } = *differences;
-        if self.node.retain.fresh().await.is_err() {
+        let Differences { owner: (id, _), sent_at, corrections, .. } = *differences;
+        let stored = async {
+            while self.node.other_nodes.retained_until(self.node.clock.now()).await.is_none_or(|at| at <= sent_at) {
+                tokio::time::sleep(SILENT / 8).await;
+            }
+        };
+        if tokio::time::timeout(STORING_MAX, stored).await.is_err() || self.node.retain.fresh().await.is_err() {
             return;
         }
         tokio::time::sleep(SILENT).await;
