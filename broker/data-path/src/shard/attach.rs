@@ -321,7 +321,7 @@ impl Shard {
     ) -> Vec<Event> {
         // A client that has given up may be connected elsewhere by now, and must not lose its session there.
         if conn.has_abandoned_login(self.node.clock.now()) {
-            conn.abort();
+            self.drop_abandoned(conn);
             return Vec::new();
         }
         let claimed = match self.claim(conn, &id, &request, &rulings, recount) {

@@ -216,7 +216,7 @@ impl Shard {
             let Some(conn) = shard.find(me).filter(|conn| conn.borrow().is_open()) else { return };
             // A client that has given up may be connected elsewhere by now, and must not lose its session there.
             if conn.borrow().is_closed_by_client() {
-                return conn.borrow_mut().abort();
+                return shard.drop_abandoned(&mut conn.borrow_mut());
             }
             let event = shard.log_in(&mut conn.borrow_mut(), request);
             event.into_iter().for_each(|event| shard.dispatch_to(&conn, event));
@@ -404,13 +404,13 @@ impl Shard {
 
     /// Waits until a client that is being authenticated has closed its connection, and then removes the connection. The
     /// shard reads nothing from such a client, so it would not notice this otherwise.
-    async fn client_has_left(&self, me: SessionRef) {
+    async fn client_has_left(self: &Rc<Self>, me: SessionRef) {
         loop {
             tokio::time::sleep(CHECK_EVERY).await;
             let Some(conn) = self.find(me) else { return };
             let mut conn = conn.borrow_mut();
             if conn.is_closed_by_client() {
-                return conn.abort();
+                return self.drop_abandoned(&mut conn);
             }
         }
     }

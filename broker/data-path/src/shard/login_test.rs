@@ -1,5 +1,10 @@
 //! Tests of logins with two providers: one that accepts badges, and the users file.
 
+use crate::delivery::arrival::{Arrival, ConnectionLimit, ListenerConnections};
+use crate::delivery::mailbox::ShardCommand;
+use crate::delivery::node::Node;
+use crate::listener::is_ready;
+use crate::machine::output::OutputMemory;
 use crate::records::counters;
 use crate::shard::detach_test::with_will;
 use crate::testing::{Cluster, Device, Fate, clean, persistent, publish, until};
@@ -11,8 +16,11 @@ use mqtt_auth::{
     Access, AccessConfig, Anonymous, Answer, ConnectInfo, Grant, HashCost, Provider, ProviderSpec, Refusal, Rights,
     Rules, UserName, Users, hash_password,
 };
-use mqtt_codec::{Auth, Connect, ConnectProperties, Packet, ReasonCode, Version, Will};
+use mqtt_codec::{Auth, Connect, ConnectProperties, Disconnect, Packet, ReasonCode, Version, Will};
+use mqtt_transport::{HandshakeLimit, Kind, ProxyPolicy, Setup};
 use retain_store::RetainConfig;
+use rustix::event::PollFlags;
+use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -353,4 +361,53 @@ async fn a_slow_login_whose_client_has_given_up_does_not_end_its_next_connection
         device.send(Packet::PingReq).await;
         assert_eq!(device.answer().await, Some(Packet::PingResp));
     }
+}
+
+/// Passes a node a connection that has waited 2 s in the accept queue. Its client has sent two messages with QoS 0 and
+/// one with QoS 1, and has left. Waits until the node has dropped the connection.
+async fn fire_and_forget(cluster: &Cluster, connect: Connect) {
+    let (node, listener) = (&cluster.members[0].node, tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap());
+    let mut device = Device::begin(listener.local_addr().unwrap(), connect).await;
+    let messages = [(QoS::AtMostOnce, 0), (QoS::AtLeastOnce, 1), (QoS::AtMostOnce, 0)];
+    let messages = messages.into_iter().map(|(qos, id)| Packet::Publish(publish("t", "reading", qos, id)));
+    device.send_together(messages.chain([Packet::Disconnect(Disconnect::default())])).await;
+    drop(device);
+    let (stream, peer) = listener.accept().await.unwrap();
+    let stream = stream.into_std().unwrap();
+    until("the client has left", || is_ready(stream.as_fd(), PollFlags::RDHUP)).await;
+    let setup = Arc::new(Setup {
+        listener: "tcpListener".into(),
+        kind: Kind::Tcp,
+        proxy: ProxyPolicy::Off,
+        handshake_timeout: Duration::from_secs(300),
+        handshakes: HandshakeLimit::new(1),
+    });
+    let connections = Arc::new(ListenerConnections::new(Arc::clone(&setup.listener), 0));
+    let permit = ConnectionLimit::new(1, OutputMemory::new(1 << 20)).admit(&connections).unwrap();
+    let queued_since = Some(node.clock.now());
+    cluster.skip(Duration::from_secs(2));
+    node.shards[0].send(ShardCommand::Arrival(Arrival { stream, peer, setup, permit, queued_since }));
+    until("the login is dropped", || node.metrics.node().refused.get(counters::TRANSPORT_CLOSED) == 1).await;
+}
+
+/// Returns the number of messages that a node has dropped as unavailable, and that its default tenant has published.
+fn dropped_and_of_tenant(node: &Node) -> (u64, u64) {
+    (node.metrics.node().dropped.get(counters::UNAVAILABLE), node.tenants.default.meter.sum(|it| &it.received))
+}
+
+#[tokio::test]
+async fn qos_0_messages_behind_an_abandoned_connect_count_as_dropped() {
+    // A socket that is already closed does not count as local.
+    let config = AccessConfig { anonymous: Anonymous::Always, ..AccessConfig::default() };
+    let cluster = Cluster::start_with(1, RetainConfig::default(), Access::open(config).unwrap()).await;
+    fire_and_forget(&cluster, clean(Version::V4, "meter")).await;
+    assert_eq!(dropped_and_of_tenant(&cluster.members[0].node), (2, 3));
+}
+
+#[tokio::test]
+async fn messages_behind_an_unverified_login_count_for_no_tenant() {
+    let access = Access::open(AccessConfig::default()).unwrap().with_providers([Arc::new(SlowOnce::default()) as _]);
+    let cluster = Cluster::start_with(1, RetainConfig::default(), access).await;
+    fire_and_forget(&cluster, with_password(clean(Version::V5, "meter"), "ann", "a")).await;
+    assert_eq!(dropped_and_of_tenant(&cluster.members[0].node), (2, 0));
 }

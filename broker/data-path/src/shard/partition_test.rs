@@ -246,10 +246,12 @@ async fn a_login_that_is_abandoned_while_its_node_catches_up_leaves_the_session_
     to_inboxes.is_electing.store(true, Ordering::Relaxed);
     cluster.skip(Duration::from_secs(1));
     let before = node.clock.now();
-    let abandoned = Device::begin(*at, Connect { clean_start: true, ..owner() }).await;
+    let mut abandoned = Device::begin(*at, Connect { clean_start: true, ..owner() }).await;
+    abandoned.send(Packet::Publish(publish("t", "reading", QoS::AtMostOnce, 0))).await;
     until("the login waits for a confirmation", || node.confirmation.is_wanted_since(before)).await;
     give_up(&cluster, abandoned, &mut others).await;
     to_inboxes.is_electing.store(false, Ordering::Relaxed);
     until("the login is dropped", || node.metrics.node().refused.get(counters::TRANSPORT_CLOSED) == 1).await;
     assert_eq!(node.inbox.incarnation(&id), session);
+    until("its message is counted", || node.metrics.node().dropped.get(counters::UNAVAILABLE) == 1).await;
 }

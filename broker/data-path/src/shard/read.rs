@@ -348,6 +348,10 @@ impl Shard {
                 }
             }
         }
+        // The login was abandoned, and the packets behind it are skimmed later.
+        if conn.input.stage == Stage::Postponed {
+            return has_metered;
+        }
         conn.input.stage = Stage::Idle;
         if !conn.is_open() {
             bytes.clear();
@@ -366,6 +370,10 @@ impl Shard {
         if let Packet::Publish(publish) = packet {
             self.metrics.messages_received[publish.qos].inc();
             self.metrics.payload_received[publish.qos].add(publish.payload.len() as u64);
+            // Only the login tells whose message it is.
+            if !conn.identity.is_logged_in() {
+                return;
+            }
             let of_tenant = conn.identity.tenant.meter.of_shard(self.index);
             of_tenant.received.inc();
             of_tenant.received_bytes.add(publish.payload.len() as u64);

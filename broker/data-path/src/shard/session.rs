@@ -10,7 +10,7 @@ use crate::records::counters;
 use crate::records::refusals::Reason;
 use inbox_api::WillFate;
 use mqtt_auth::Ruling;
-use mqtt_codec::Packet;
+use mqtt_codec::{Packet, ReasonCode};
 use mqtt_session::{Action, CloseReason, Delivery, Event};
 use std::collections::VecDeque;
 use std::rc::Rc;
@@ -120,7 +120,12 @@ impl Shard {
                         self.report_dropped(conn, counters::STREAM_SKIPPED, 1);
                     }
                     Action::Dropped { cause, count } => self.report_dropped(conn, counters::drop_cause(cause), count),
-                    Action::Close(reason) => self.close(conn, &reason),
+                    Action::Close(reason) => {
+                        if matches!(reason, CloseReason::Refused(ReasonCode::SessionTakenOver)) {
+                            self.skim_last_packets(conn, at.now, WillFate::Discard);
+                        }
+                        self.close(conn, &reason);
+                    }
                 }
             }
             let Some(event) = events.pop_front() else { return };

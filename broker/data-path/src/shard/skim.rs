@@ -4,6 +4,9 @@
 //!
 //! One connection can take milliseconds, and thousands can end at once. After [`BYTES_IN_A_ROW`], the shard therefore
 //! postpones the others, unless their packets decide whether a will is published now.
+//!
+//! The packets behind a CONNECT that is abandoned or superseded are skimmed too, because a client may send its messages
+//! and leave without waiting for CONNACK. They count for a tenant only if the login is verified.
 
 use super::Shard;
 use super::connection::Conn;
@@ -83,7 +86,7 @@ impl Shard {
             self.metrics.bytes_received.add(count as u64);
             total += count;
         }
-        if total > 0 {
+        if total > 0 && conn.identity.is_logged_in() {
             conn.identity.tenant.count_read(self.index, now, total as u64);
         }
     }
@@ -107,6 +110,18 @@ impl Shard {
         self.skim_arrived(conn, now)
     }
 
+    /// Drops the connection of a client that has closed it during its authentication or login.
+    pub(super) fn drop_abandoned(self: &Rc<Self>, conn: &mut Conn) {
+        // A client that re-authenticates has a session, whose end skims its packets.
+        if conn.is_open() && !conn.session.is_connected() {
+            // The packets may still be in the buffer from which the CONNECT is being decoded.
+            conn.input.stage = Stage::Postponed;
+            self.skims.postponed.borrow_mut().push_back((conn.me, Postponed::Skim));
+            self.begin_skim_postponed();
+        }
+        conn.abort();
+    }
+
     /// Disconnects a client that has missed messages, so that it subscribes again. That publishes its will, so the
     /// whole end waits if the shard has skimmed much.
     pub(super) fn end_after_missed(self: &Rc<Self>, conn: &Rc<RefCell<Conn>>) {
@@ -117,9 +132,15 @@ impl Shard {
         }
     }
 
+    fn begin_skim_postponed(self: &Rc<Self>) {
+        if !self.skims.is_running.replace(true) {
+            super::SHARD.spawn_local(Rc::clone(self).skim_postponed());
+        }
+    }
+
     /// Skims the postponed connections, and lets the other tasks run after each [`BYTES_IN_A_ROW`].
     async fn skim_postponed(self: Rc<Self>) {
-        while self.skims.bytes.get() > 0 {
+        while self.skims.bytes.get() > 0 || !self.skims.postponed.borrow().is_empty() {
             tokio::task::yield_now().await;
             self.skims.bytes.set(0);
             while !self.skims.must_pause() {
@@ -145,8 +166,8 @@ impl Shard {
         conn.input.stage = Stage::Skimming;
         self.read_arrived(conn, now);
         self.skims.bytes.set(self.skims.bytes.get() + conn.input.bytes.len());
-        if !conn.input.is_empty() && !self.skims.is_running.replace(true) {
-            super::SHARD.spawn_local(Rc::clone(self).skim_postponed());
+        if !conn.input.is_empty() {
+            self.begin_skim_postponed();
         }
         let discards_will = self.skim(conn);
         // Many connections may end at once, and closing takes seconds. Each keeps only its incomplete packet meanwhile.
