@@ -173,6 +173,7 @@ async fn publish_will(
     }
     if !tenant.settings().enabled || node.is_revived(inbox, version.incarnation) {
         node.metrics.node().dropped.inc(counters::TENANT_DISABLED);
+        debug!(client = %inbox.client, topic = ?will.message.topic.as_str(), "dropped the will of this client, because its tenant is disabled or deleted");
         return delete().await;
     }
     if node.tenants.has_damaged_deletion(&inbox.tenant) {

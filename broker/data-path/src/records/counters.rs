@@ -10,8 +10,8 @@ use telemetry::{Layer, NodeMetrics, PacketKind, ProtocolVersion};
 
 /// Dropped message: the access rules don't let the receiving client read the topic.
 pub(crate) const NOT_AUTHORIZED: &str = "not_authorized";
-/// Dropped message: the access rules no longer allow a client to publish its will. Each will counts once, however many
-/// subscribers it has.
+/// Dropped message: a client has lost its access, or may no longer publish its will. Each will counts once, however
+/// many subscribers it has.
 pub(crate) const WILL_NOT_AUTHORIZED: &str = "will_not_authorized";
 /// Dropped will: it is in an archive or a backup, and its client has connected again. Each will counts once, however
 /// many subscribers it has.
@@ -42,7 +42,7 @@ pub const STREAM_SKIPPED: &str = "stream_skipped";
 pub const STREAM_REFUSED: &str = "stream_refused";
 /// Message that was delivered, but not retained or stored in a stream: it has QoS 0, and its tenant has no room for it.
 pub(crate) const TENANT_QUOTA: &str = "tenant_quota";
-/// Dropped will: it fell due while its tenant is disabled. Each will counts once, however many subscribers it has.
+/// Dropped will or message: its tenant is disabled or deleted. Each will counts once, however many subscribers it has.
 pub(crate) const TENANT_DISABLED: &str = "tenant_disabled";
 /// Dropped message: a bridge of this node did not pass it on, for example because the other broker has refused it.
 pub const BRIDGE_LEFT_OUT: &str = "bridge_left_out";

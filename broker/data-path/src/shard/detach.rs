@@ -5,6 +5,7 @@ use super::connection::Conn;
 use crate::delivery::detach;
 use crate::delivery::live::SessionRef;
 use crate::records::counters;
+use crate::records::refusals::Reason;
 use base_types::{ClientKey, Message, QoS, SubscriptionFilter, TopicName, WallMs};
 use bytes::Bytes;
 use bytestring::ByteString;
@@ -14,7 +15,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::oneshot;
-use tracing::info;
+use tracing::{debug, info};
 
 /// Maximum time for which a client that has to leave, or a node that stops, waits until sessions are released.
 const HOLD_MAX: Duration = Duration::from_secs(2);
@@ -51,6 +52,23 @@ impl WillTarget {
             properties: Bytes::new(),
             expires_at: None,
             publisher: None,
+        }
+    }
+}
+
+impl Conn {
+    /// Returns the cause for which a will is dropped because its client has lost its access or its tenant.
+    fn cause_of_lost_will(&self, fate: WillFate) -> Option<&'static str> {
+        if fate != WillFate::Discard {
+            // A stored will records no generation, so it would reach the present tenant.
+            return self.identity.is_of_other_generation().then_some(counters::TENANT_DISABLED);
+        }
+        match self.report.refusal? {
+            Reason::TenantDisabled | Reason::LostDeletion => Some(counters::TENANT_DISABLED),
+            Reason::Banned(_) | Reason::CertificateRevoked | Reason::RightsChanged | Reason::SubscriptionWithdrawn => {
+                Some(counters::WILL_NOT_AUTHORIZED)
+            }
+            _ => None,
         }
     }
 }
@@ -140,13 +158,17 @@ impl Shard {
         }));
     }
 
-    /// Discards a will that only the connection knows to be denied, for example that of a client with a JWT. All other
-    /// wills are authorized when they are due.
+    /// Discards and counts a will that only the connection knows to be denied, for example that of a client with a JWT.
+    /// All other wills are authorized when they are due.
     fn authorize_will(&self, conn: &mut Conn, fate: WillFate) -> WillFate {
         let target = conn.rare.as_mut().and_then(|rare| rare.will_target.take());
         let Some(WillTarget { topic, qos, retain, .. }) = target else { return fate };
-        // A stored will records no generation, so it would reach the present tenant.
-        if conn.identity.is_of_other_generation() {
+        if let Some(cause) = conn.cause_of_lost_will(fate) {
+            // A client that got no CONNACK has no will to lose.
+            if conn.report.accepted.is_some() {
+                self.count_dropped(cause, 1);
+                debug!(client = ?conn.session.client_id(), topic = ?topic.as_str(), cause, "dropped the will of this client, because it has lost its access or its tenant");
+            }
             return WillFate::Discard;
         }
         let allows = |rights: &Permissions| rights.may_publish(&topic, qos, retain);

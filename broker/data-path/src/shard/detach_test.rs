@@ -6,11 +6,13 @@ use crate::delivery::mailbox::ShardCommand;
 use crate::delivery::node::Node;
 use crate::records::counters;
 use crate::testing::{Cluster, Device, Fate, clean, persistent, publish, until};
-use base_types::{ClientId, ClientKey, QoS, TenantId, TopicName};
+use base_types::{ClientId, ClientKey, QoS, TenantId, TopicName, WallMs};
 use bytes::Bytes;
 use inbox_api::{DEFERRED_SECS, WillFate};
+use management::model::BanKind;
 use mqtt_codec::{Connect, Disconnect, Packet, ReasonCode, Version, Will};
 use mqtt_session::Settings;
+use std::collections::HashMap;
 use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Wake, Waker};
@@ -195,4 +197,45 @@ async fn a_connect_that_is_committed_after_its_client_has_given_up_publishes_no_
     give_up(&cluster, abandoned, &mut others).await;
     member.to_inboxes.release().await;
     assert!(!gets_will(&cluster, &mut watcher).await);
+}
+
+#[tokio::test]
+async fn the_will_of_a_client_that_loses_its_access_or_its_tenant_counts_as_dropped() {
+    for (change, expected) in
+        [("ban", (1, 0)), ("disabled", (0, 1)), ("deleted", (0, 1)), ("deleted, unnoticed", (0, 1))]
+    {
+        let cluster = Cluster::start(1).await;
+        let (node, tenant) = (&cluster.members[0].node, TenantId::default());
+        let meter = cluster.connect(0, with_will(clean(Version::V5, "meter"))).await;
+        let _without_will = cluster.connect(0, clean(Version::V5, "other")).await;
+        match change {
+            "ban" => node.bans.set(&tenant, BanKind::Client, "meter", Some(WallMs(u64::MAX))),
+            "disabled" => {
+                let settings = Settings { enabled: false, ..Settings::default() };
+                node.tenants.configure(&[(tenant, Arc::new(settings))].into());
+            }
+            _ => {
+                node.tenants.set_generations(&Arc::new(HashMap::from([(tenant, 1)])));
+            }
+        }
+        if !change.ends_with("unnoticed") {
+            node.recheck_access();
+            node.shards_have_delivered().await;
+        }
+        drop(meter);
+        until("the session has ended", || node.inbox.stats().attached == 0).await;
+        let dropped = |cause: &'static str| node.metrics.node().dropped.get(cause);
+        assert_eq!((dropped(counters::WILL_NOT_AUTHORIZED), dropped(counters::TENANT_DISABLED)), expected, "{change}");
+    }
+}
+
+#[tokio::test]
+async fn a_will_that_its_client_discards_does_not_count_as_dropped_after_a_deletion() {
+    let cluster = Cluster::start(1).await;
+    let node = &cluster.members[0].node;
+    let mut meter = cluster.connect(0, with_will(clean(Version::V5, "meter"))).await;
+    node.tenants.set_generations(&Arc::new(HashMap::from([(TenantId::default(), 1)])));
+    meter.send(Packet::Disconnect(Disconnect::default())).await;
+    meter.closed().await;
+    assert_eq!(node.metrics.node().dropped.get(counters::TENANT_DISABLED), 0);
 }

@@ -117,7 +117,8 @@ fn in_words(cause: &str) -> &'static str {
         "will_outdated" => "The will was in an archive or a backup, and its client had reconnected",
         "bridge_left_out" => "A bridge did not forward the message",
         "disk_alarm" => "The disk was too full: delivered, but not retained",
-        "not_authorized" | "will_not_authorized" => "The ACL denied the message",
+        "not_authorized" => "The ACL denied the message",
+        "will_not_authorized" => "The ACL denied the will, or its client lost access",
         _ => "Another cause",
     }
 }
