@@ -388,6 +388,28 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn a_message_that_waits_for_the_service_counts_as_dropped_if_its_client_moves_to_another_node() {
+        let (permits, was_asked) = (Arc::new(Semaphore::new(0)), Arc::new(Semaphore::new(0)));
+        let service = Slow { permits: Arc::clone(&permits), was_asked: Arc::clone(&was_asked) };
+        let provider = Arc::new(AnyUser(Arc::new(Answers::new(service))));
+        let access = Access::open(AccessConfig::default()).unwrap().with_providers([provider as _]);
+        let cluster = Cluster::start_with(2, RetainConfig::default(), access).await;
+        let connect = || Connect { username: Some("ann".into()), ..clean(Version::V5, "device") };
+        let mut older = cluster.connect(0, connect()).await;
+        older.send(Packet::Publish(publish("state", "online", QoS::AtMostOnce, 0))).await;
+        drop(was_asked.acquire().await);
+        cluster.skip(Duration::from_secs(1));
+        let _newer = cluster.connect(1, connect()).await;
+        older.closed().await;
+        permits.add_permits(1);
+        let node = &cluster.members[0].node;
+        let dropped = || node.metrics.node().dropped.get(counters::UNAVAILABLE);
+        // On a busy machine, the request to the service may time out first.
+        let denied = || node.metrics.node().denied.get(counters::denied_publish(false));
+        until("the message is dropped", || dropped() + denied() == 1).await;
+    }
+
+    #[tokio::test]
     async fn a_login_whose_will_is_allowed_late_does_not_end_the_connection_of_another_user() {
         let (permits, was_asked) = (Arc::new(Semaphore::new(0)), Arc::new(Semaphore::new(0)));
         let service = Slow { permits: Arc::clone(&permits), was_asked: Arc::clone(&was_asked) };
