@@ -419,6 +419,7 @@ mod tests {
     use crate::shard::detach_test::with_will;
     use crate::testing::{Cluster, Device, Fate, clean, persistent, publish, until};
     use async_trait::async_trait;
+    use base_kv_api::RangeId;
     use base_types::{ClientId, ClientKey, QoS, SubscriptionFilter, SubscriptionOptions, TenantId, WallMs};
     use inbox_api::{Detach, WillFate};
     use mqtt_auth::{
@@ -598,6 +599,27 @@ mod tests {
             assert_eq!(cluster.members[0].node.metrics.node().dropped.get(counters::NOT_AUTHORIZED), 3);
             assert_eq!(cluster.connect(0, persistent(Version::V5, "device")).await.payload().await, "open");
         }
+    }
+
+    #[tokio::test]
+    async fn the_review_of_a_session_whose_recovery_is_undone_meanwhile_removes_no_route() {
+        let (cluster, policy) = start_uncached(1).await;
+        let (member, original) = (&cluster.members[0], RangeId { id: 0, lineage: 1, epoch: 1 });
+        let node = &member.node;
+        subscribe_and_leave(&cluster, "device", &["secret", "open"]).await;
+        policy.denies.store(true, Ordering::Relaxed);
+        *member.to_inboxes.id.lock() = Some(original.recovered(node.clock.wall(), 0, 1));
+        member.to_inboxes.doom("device", Fate::Late);
+        let mut device = Device::begin(member.at, persistent(Version::V5, "device")).await;
+        until("the client waits for its session", || member.to_inboxes.has_come()).await;
+        *member.to_inboxes.id.lock() = Some(original);
+        member.to_inboxes.release().await;
+        device.closed().await;
+        assert_eq!(node.metrics.node().denied.get(counters::SUBSCRIBE), 1);
+        assert_eq!((node.inbox.stats().subscriptions.all, node.dist.route_count()), (2, 2));
+
+        resume_denied(&cluster).await;
+        assert_eq!((node.inbox.stats().subscriptions.all, node.dist.route_count()), (1, 1));
     }
 
     #[tokio::test]
