@@ -4,6 +4,7 @@ use super::editor::Editor;
 use super::peers;
 use crate::cluster::Membership;
 use axum::http::StatusCode;
+use base_rpc::Mesh;
 use base_types::{NodeId, TenantId};
 use futures_util::future::join_all;
 use management::{AskError, ask};
@@ -41,11 +42,15 @@ pub(crate) async fn token<F: Future<Output = bool>>(
 pub(crate) async fn ask_peers(membership: Option<&Membership>, question: ask::IsTokenRemoved) -> bool {
     let Some(membership) = membership else { return false };
     let members = membership.cluster.members().borrow().clone();
+    let others: Vec<_> = members.nodes.values().map(|it| it.run.node).filter(|node| *node != members.me).collect();
+    ask_nodes(&*membership.rpc, &others, question).await
+}
+
+/// Returns whether one of these nodes responds in time that a token was removed.
+pub(super) async fn ask_nodes(mesh: &dyn Mesh, nodes: &[NodeId], question: ask::IsTokenRemoved) -> bool {
     let mut answers = Vec::new();
-    for member in members.nodes.values() {
-        if member.run.node != members.me {
-            answers.push(timeout(PEER_WAIT, peers::ask(&*membership.rpc, member.run.node, question.clone())));
-        }
+    for node in nodes {
+        answers.push(timeout(PEER_WAIT, peers::ask(mesh, *node, question.clone())));
     }
     join_all(answers).await.contains(&Ok(Ok(true)))
 }

@@ -7,9 +7,11 @@ use crate::services::recheck;
 use crate::services::tenants::{begin_deletion, confirm_deletion, finish_deletion};
 use base_kv_api::testing::MemGroup;
 use base_kv_api::{ApplyCx, Coproc, KvError, KvRead, KvSpace};
-use base_types::{ManualClock, NodeId, WallMs};
+use base_rpc::{MemHub, Mesh, Reply, Service};
+use base_types::{Incarnation, ManualClock, NodeId, NodeRun, WallMs};
 use bytes::Bytes;
 use hermod_data_path::delivery::revived::DeletedBelow;
+use management::Question;
 use metadata_store::{MetadataCoproc, Row};
 use std::sync::Arc;
 use tempfile::TempDir;
@@ -189,6 +191,39 @@ async fn a_cluster_token_passes_a_recheck_without_quorum_unless_a_reachable_node
     assert_eq!(recheck_at_cut_off(&nodes, &author, false).await, Ok(()));
     nodes.group.release(1);
     assert!(is_refused(recheck_at_cut_off(&nodes, &author, false).await));
+}
+
+#[tokio::test(start_paused = true)]
+async fn one_node_reports_a_removed_token_although_others_are_behind_older_silent_or_gone() {
+    let (nodes, token) = (Arc::new(Partition::new().await), Key::new(Table::Tokens, &TenantId::default(), "operator"));
+    let (_, version) = holder(&nodes, &token).await.token.unwrap();
+    let hub = MemHub::default();
+    let [me, behind, older, silent, informed] =
+        [1, 2, 3, 4, 5].map(|node| hub.enter(NodeRun { node: NodeId(node), incarnation: Incarnation(1) }));
+    for (mesh, is_behind) in [(&behind, true), (&informed, false)] {
+        let nodes = Arc::clone(&nodes);
+        let handler = move |_: NodeRun, body: Bytes, reply: Reply| {
+            let Some(Question::IsTokenRemoved { name, version, seen_at }) = Question::from_bytes(&body) else { return };
+            let store = if is_behind { &nodes.cut_off } else { &nodes.leader };
+            let answer = peers::Answer::Found(recheck::is_removed(store.view(), &name, version, seen_at).into());
+            reply.send(serde_json::to_vec(&answer).unwrap().into());
+        };
+        mesh.serve(Service::ADMIN, Arc::new(handler));
+    }
+    older.serve(Service::ADMIN, Arc::new(|_: NodeRun, _: Bytes, reply: Reply| drop(reply)));
+    let unanswered = Mutex::new(Vec::new());
+    silent.serve(Service::ADMIN, Arc::new(move |_: NodeRun, _: Bytes, reply: Reply| unanswered.lock().push(reply)));
+
+    let (gone, seen_at) = (NodeId(6), nodes.cut_off.view().seen_at(&token, version));
+    let all = [behind.me().node, older.me().node, silent.me().node, gone, informed.me().node];
+    let question = ask::IsTokenRemoved { name: token.name.clone(), version: (version.number, version.node.0), seen_at };
+    assert!(!recheck::ask_nodes(&me, &all, question.clone()).await);
+
+    nodes.commit(|draft| _ = draft.remove(&token)).await;
+    assert!(!recheck::ask_nodes(&me, &all[..4], question.clone()).await);
+    let start = tokio::time::Instant::now();
+    assert!(recheck::ask_nodes(&me, &all, question).await);
+    assert!(start.elapsed() < Duration::from_secs(2), "the silent node delays the request");
 }
 
 #[tokio::test(start_paused = true)]
