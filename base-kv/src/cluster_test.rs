@@ -7,6 +7,7 @@
 mod chaos;
 mod counting;
 mod damaged_database;
+mod give_back;
 mod harness;
 mod in_sync;
 mod leadership;

@@ -101,6 +101,7 @@ struct Losses {
 struct Lossy {
     mesh: MemMesh,
     losses: Arc<Losses>,
+    others: Arc<Mutex<Vec<NodeId>>>,
 }
 
 /// Returns whether an append request removes its sender from the voters.
@@ -170,6 +171,10 @@ impl Mesh for Lossy {
         self.mesh.send(to, lane, service, body)
     }
 
+    fn others(&self) -> Vec<NodeId> {
+        self.others.lock().clone()
+    }
+
     fn serve(&self, service: Service, handler: Arc<dyn Handler>) {
         self.mesh.serve(service, handler);
     }
@@ -180,6 +185,8 @@ pub(super) struct Disk {
     data: Arc<MemEngine>,
     free: Arc<AtomicU64>,
     losses: Arc<Losses>,
+    /// Result of [`Mesh::others`].
+    others: Arc<Mutex<Vec<NodeId>>>,
     dir: tempfile::TempDir,
 }
 
@@ -191,6 +198,7 @@ impl Disk {
             data: Arc::default(),
             free,
             losses: Arc::default(),
+            others: Arc::default(),
             dir: tempfile::tempdir().unwrap(),
         }
     }
@@ -398,7 +406,8 @@ impl Cluster {
         if Handle::current().runtime_flavor() == RuntimeFlavor::CurrentThread {
             disk.log.use_paused_clock();
         }
-        let mesh = Arc::new(Lossy { mesh: self.hub.enter(run), losses: Arc::clone(&disk.losses) });
+        let (losses, others) = (Arc::clone(&disk.losses), Arc::clone(&disk.others));
+        let mesh = Arc::new(Lossy { mesh: self.hub.enter(run), losses, others });
         let (log, data): (Arc<dyn Engine>, Arc<dyn Engine>) = (disk.log.clone(), disk.data.clone());
         let space = Space::new(Probe::Said(Arc::clone(&disk.free)), 100);
         let (clock, observer) = (Arc::clone(&self.clock), Arc::new(()));
@@ -654,6 +663,12 @@ impl Cluster {
         // The value begins with the version of its format.
         let id = bytes.and_then(|bytes| read_log_id(&mut Reader::new(bytes.slice(1..))).unwrap());
         id.map_or(0, |id| id.index)
+    }
+
+    /// Tells a node the addresses of all others. Otherwise it knows only the members of its ranges.
+    pub(super) fn introduce(&self, node: usize) {
+        let others = (0..self.up.len()).filter(|other| *other != node);
+        *self.disks[node].others.lock() = others.map(|other| NodeId(other as u64 + 1)).collect();
     }
 
     /// Cuts all connections from and to a node.

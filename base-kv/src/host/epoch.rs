@@ -389,13 +389,6 @@ impl Inner {
         Ok(done)
     }
 
-    /// Confirms that a replica on this node works in an older Raft group that continues instead of `recovered`.
-    pub(super) fn answer_outlasts(&self, recovered: RangeId) -> Result<BytesMut, Refusal> {
-        let outlasts =
-            |it: &Arc<Replica>| recovered.succeeds(&it.range) && it.range.outlasts(it.working_since(), recovered);
-        self.replicas.read().values().any(outlasts).then(|| wire::done(0)).ok_or(Refusal::Unknown)
-    }
-
     /// Handles the request of a member that recovers the range: the replica on this node promises to leave its Raft
     /// group, and the answer contains the end of its Raft log. From then on, the log gets no more entries.
     pub(super) async fn answer_promise(&self, address: &Address, to: RangeId) -> Result<BytesMut, Refusal> {

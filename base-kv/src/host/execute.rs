@@ -158,7 +158,12 @@ impl Host {
             }
             Command::Recover(order) => self.recover(store, order).await.map(drop),
             Command::GiveBack { range, config, earlier, leader } => {
-                inner.give_back(store, range, config, earlier, leader).await
+                // Use a separate task, so that a caller that is dropped does not leave the replicas stopped.
+                let (inner, store) = (Arc::clone(inner), store.to_owned());
+                let undoing = base_task::critical("recovery")
+                    .long_lived()
+                    .spawn(async move { inner.give_back(&store, range, config, earlier, leader).await });
+                undoing.await.unwrap_or_else(|error| Err(ExecuteError::Unknown(error.to_string())))
             }
         }
     }

@@ -417,22 +417,22 @@ impl Inner {
             Sealed(self.shared.log_format.sealed().into()).change(Slot(to.counter)),
             archived.change(Slot(old.counter)),
         ]);
-        self.swap(slots, old.counter, to.counter, changes).await
+        self.swap(slots, &[old.counter], &[to.counter], changes).await
     }
 
-    /// Puts the replica `live` into use instead of the replica `archived`, whose data stays on disk, in a single write.
+    /// Puts the replicas `live` into use instead of the replicas `archived`, whose data stays on disk, in one write.
     pub(super) async fn swap(
         &self,
         slots: &mut Slots,
-        archived: u64,
-        live: u64,
+        archived: &[u64],
+        live: &[u64],
         mut changes: Vec<Change>,
     ) -> Result<(), KvError> {
         let mut records = slots.records.clone();
         for record in &mut records {
             record.state = match record.counter {
-                counter if counter == archived => State::Archived,
-                counter if counter == live => State::Joined,
+                counter if archived.contains(&counter) => State::Archived,
+                counter if live.contains(&counter) => State::Joined,
                 _ => continue,
             };
             changes.push(Change::Put(slot_key(Slot(record.counter), RECORD), record.encode()));

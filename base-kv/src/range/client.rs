@@ -14,6 +14,7 @@ use crate::raft::{OutcomeReceiver, SharedCoproc};
 use base_kv_api::{MutateError, MutateFuture, OLDEST_LOG_FORMAT, RangeId, ReplicaId};
 use base_rpc::{Lane, Service};
 use base_types::Chain;
+use base_types::wire::Reader;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
@@ -79,14 +80,14 @@ impl Client {
         client
     }
 
-    /// Returns whether another node works in a Raft group that outlasts `recovered`.
-    pub(super) async fn is_outlasted(&self, recovered: RangeId) -> bool {
+    /// Returns the replies of the other nodes that work in a Raft group that outlasts `recovered`.
+    pub(crate) async fn ask_outlasting(&self, recovered: RangeId) -> Vec<Reader> {
         let (network, nobody) = (&self.shared.network, ReplicaId::default());
         let body = Address { range: recovered, from: nobody, to: nobody }.head(kind::OUTLASTS, 0).freeze();
         let deadline = self.shared.config.stretch(READ_WAIT);
         let ask = |node| network.ask(node, Lane::Raft, Service::REPLICA, body.clone(), deadline);
         let asked: Vec<_> = network.mesh.others().into_iter().map(ask).collect();
-        join_all(asked).await.iter().any(Result::is_ok)
+        join_all(asked).await.into_iter().flatten().collect()
     }
 
     /// Returns the current replica on this node, if there is one.

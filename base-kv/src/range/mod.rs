@@ -140,6 +140,6 @@ impl RangeClient for Range {
     }
 
     async fn is_outlasted(&self, recovered: RangeId) -> bool {
-        self.client.is_outlasted(recovered).await
+        !self.client.ask_outlasting(recovered).await.is_empty()
     }
 }
