@@ -148,6 +148,11 @@ impl Coproc for DistCoproc {
         self.index.resets().add();
     }
 
+    /// Counts the reset early, because the Raft group that has confirmed the index is no longer the one in use.
+    fn on_archived(&mut self) {
+        self.index.resets().add();
+    }
+
     /// Returns false, because lost routes can be created again. The routes to persistent sessions are created from the
     /// stored subscriptions, and each node creates the routes to itself.
     fn keeps_data(&self) -> bool {

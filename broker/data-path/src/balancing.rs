@@ -1,10 +1,8 @@
 //! The loop that runs the balancers of a store and carries out their commands. The simulator runs it too.
 
-mod undo;
-
 use crate::sessions::{self, SESSIONS};
 use base_cluster::Cluster;
-use base_kv::{ExecuteError, Host, RangeSpec};
+use base_kv::{ExecuteError, Host};
 use base_kv_api::RangeId;
 use base_kv_api::balance::{Command, Decision, Landscape, RegionState};
 use base_kv_api::recovery::{RecoveryReport, Survey};
@@ -111,7 +109,7 @@ impl Balancing {
             Decision::WakeAfter(after) => return rest(began, after.min(DECIDE_AGAIN)).await,
             Decision::Now(command) => command,
         };
-        let outcome = match self.objection(setting, &command).await {
+        let outcome = match setting.objection(&command) {
             Some(why) => Err(why),
             None => match timeout(COMMAND_DEADLINE, self.execute(setting, command)).await {
                 Ok(outcome) => outcome.map_err(|error| error.to_string()),
@@ -123,15 +121,6 @@ impl Balancing {
         };
         self.controller.lock().settled(self.start.elapsed(), outcome);
         AFTER_COMMAND
-    }
-
-    /// Returns why this node must not carry out a command now.
-    async fn objection(&self, setting: &impl Setting, command: &Command) -> Option<String> {
-        if let Some(why) = setting.objection(command) {
-            return Some(why);
-        }
-        let routes = self.host.client(RangeSpec::whole(undo::ROUTES));
-        undo::objection(self.store, command, &routes).await
     }
 
     async fn execute(&self, setting: &impl Setting, command: Command) -> Result<(), ExecuteError> {

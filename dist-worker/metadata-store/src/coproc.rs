@@ -66,6 +66,10 @@ impl<C: Coproc> Coproc for MetadataCoproc<C> {
         self.other.on_removed();
     }
 
+    fn on_archived(&mut self) {
+        self.other.on_archived();
+    }
+
     fn on_other_group(&mut self) {
         self.other.on_other_group();
     }

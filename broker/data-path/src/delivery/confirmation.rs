@@ -341,8 +341,8 @@ impl Node {
     /// Checks that the routes of a persistent session may be changed. `lineage` is the Raft group that had the session
     /// before the caller read or changed it. Waits only if that group or the route store is a recovered one.
     ///
-    /// When a recovery is undone, the route store returns to the quorum first, and must not get the routes of recovered
-    /// sessions (P1). Its return calls for a repair, so there is no new confirmation until the sessions have returned.
+    /// When a recovery is undone during the operation, the quorum's route store must not get the routes of a recovered
+    /// session (P1). Its return calls for a repair, so there is no new confirmation until the sessions have returned.
     pub(crate) async fn confirm_lineage(&self, inbox: &ClientKey, lineage: Option<RangeId>) -> Result<(), InboxError> {
         let mut groups = lineage.into_iter().chain(self.inbox.lineage_of(inbox));
         let is_recovered = |group: &RangeId| group.recovered_at().is_some();
@@ -417,6 +417,18 @@ mod tests {
         assert!(confirmation.covers(start, start));
         routes.reset(&MemSpace::default()).unwrap();
         assert!(!confirmation.covers(start, start));
+    }
+
+    #[test]
+    fn a_confirmation_lapses_as_soon_as_its_replica_of_the_routes_is_archived() {
+        let run = NodeRun { node: NodeId(1), incarnation: Incarnation(1) };
+        let (mut routes, index) = DistCoproc::new(run);
+        let start = Instant::now();
+        let confirmation = Confirmation::new(start, true, 1, index.resets());
+        confirmation.confirm(confirmation.ms(start), Duration::ZERO);
+        assert!(confirmation.covers_delivery(start));
+        routes.on_archived();
+        assert!(!confirmation.covers_delivery(start));
     }
 
     #[test]
