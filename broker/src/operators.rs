@@ -405,12 +405,20 @@ impl management::Cluster for Nodes {
     }
 
     async fn confirm_token(&self, caller: &Caller) -> Result<(), AskError> {
-        Editor::new(&self.metadata.store, None, self.services.tokens.author(caller)).confirm_token().await
+        let recovered = self.node.recovered_groups();
+        Editor::new(&self.metadata.store, None, self.services.tokens.author(caller)).confirm_token().await?;
+        recheck::history(&self.node, caller, &recovered).await
     }
 
     async fn recheck_token(&self, caller: &Caller) -> Result<(), AskError> {
         let (author, membership) = (self.services.tokens.author(caller), self.membership.as_deref());
-        recheck::token(&self.metadata.store, author, |question| recheck::ask_peers(membership, question)).await
+        let recovered = self.node.recovered_groups();
+        recheck::token(&self.metadata.store, author, |question| recheck::ask_peers(membership, question)).await?;
+        recheck::history(&self.node, caller, &recovered).await
+    }
+
+    fn history(&self) -> Vec<u64> {
+        self.node.recovered_groups().iter().map(|group| group.epoch).collect()
     }
 
     async fn back_up(&self, options: BackupOptions) -> Result<mpsc::Receiver<io::Result<Bytes>>, AskError> {

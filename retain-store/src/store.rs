@@ -9,7 +9,7 @@ use crate::generations;
 use crate::schema;
 use crate::stored::{self, CLEARLY_LATER, Sent, Stored};
 use crate::walk::Walk;
-use base_kv_api::{KvError, MutateError, RangeClient, Visit};
+use base_kv_api::{KvError, MutateError, RangeClient, RangeId, Visit};
 use base_types::{Clock, ConnectionOrder, Message, TenantId, TopicFilter, TopicName, WallMs};
 use bytes::{Bytes, BytesMut};
 use std::collections::HashMap;
@@ -460,6 +460,12 @@ impl RetainStore {
         });
         read.map_err(unreadable)?;
         Ok(revived)
+    }
+
+    /// Returns the id of the Raft group of which this node has a replica.
+    #[must_use]
+    pub fn lineage(&self) -> Option<RangeId> {
+        self.range.lineage()
     }
 
     /// Removes the messages of the [revived](Self::revived) tenants, and returns these tenants. If there are any,

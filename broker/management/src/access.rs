@@ -3,7 +3,7 @@
 //!
 //! The token of a tenant gets in only through [`enter`], which confines the request to this tenant.
 
-use crate::{Management, Problem};
+use crate::{AskError, Management, Problem};
 use axum::body::{Body, Bytes};
 use axum::extract::{ConnectInfo, FromRequest, FromRequestParts, Request, State};
 use axum::http::HeaderMap;
@@ -67,14 +67,21 @@ pub(crate) fn in_tenant(
 
 /// Checks the caller's token again before a response is sent. Call it after reading all data of the response: a node
 /// that has missed the removal of a token can still get newer data from other nodes and stores.
+///
+/// `history` is the [`crate::Cluster::history`] from before the first read. If it has changed, the data may belong to
+/// another tenant with the same name (P13).
 pub(crate) async fn recheck_reader(
     management: &Management,
     peer: SocketAddr,
     headers: &HeaderMap,
+    history: &[u64],
 ) -> Result<(), Problem> {
     if management.gate.depends_on_stored_tokens(headers) {
         let caller = management.gate.open_for_tenants(Role::View, peer, headers)?;
         management.cluster.recheck_token(&caller).await?;
+        if caller.is_confined && management.cluster.history() != history {
+            return Err(AskError::Failed("a recovery has just replaced this node's data; try again".to_owned()).into());
+        }
     }
     Ok(())
 }
@@ -92,9 +99,9 @@ pub(crate) async fn confirm_token(
 ) -> Result<Response, Problem> {
     let (parts, body) = request.into_parts();
     if parts.method.is_safe() {
-        let (peer, headers) = (address(&parts)?, parts.headers.clone());
+        let (peer, headers, history) = (address(&parts)?, parts.headers.clone(), management.cluster.history());
         let response = next.run(Request::from_parts(parts, body)).await;
-        return recheck_reader(&management, peer, &headers).await.map(|()| response);
+        return recheck_reader(&management, peer, &headers, &history).await.map(|()| response);
     }
     let (caller, request) = receive(&management, needs, parts, body).await?;
     management.cluster.confirm_token(&caller).await?;

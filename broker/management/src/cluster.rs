@@ -141,6 +141,11 @@ pub trait Cluster: Send + Sync + 'static {
         self.confirm_token(caller).await
     }
 
+    /// Returns a value that changes when a recovery replaces data on this node, or is undone.
+    fn history(&self) -> Vec<u64> {
+        Vec::new()
+    }
+
     /// Begins a backup of the cluster on this node. Returns the parts of the file as they are read. After an error, the
     /// backup is not complete.
     ///
@@ -204,6 +209,10 @@ impl Cluster for OfTenant {
 
     async fn recheck_token(&self, caller: &Caller) -> Result<(), AskError> {
         self.cluster.recheck_token(caller).await
+    }
+
+    fn history(&self) -> Vec<u64> {
+        self.cluster.history()
     }
 }
 

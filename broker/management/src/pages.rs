@@ -332,7 +332,8 @@ async fn frame_problems(State(management): State<Arc<Management>>, request: Requ
 /// data.
 async fn recheck_visitor(State(management): State<Arc<Management>>, request: Request, next: Next) -> Response {
     let (parts, body) = request.into_parts();
-    let recheck = async || recheck_reader(&management, peer_of(&parts)?, &parts.headers).await;
+    let history = management.cluster.history();
+    let recheck = async || recheck_reader(&management, peer_of(&parts)?, &parts.headers, &history).await;
     // Only this page shows the secret of a new token, so none is created if the page would be withheld.
     if parts.uri.path() == "/ui/tokens"
         && !parts.method.is_safe()

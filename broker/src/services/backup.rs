@@ -15,6 +15,7 @@
 //!    ([`Late`]).
 //! 4. A tenant's users and its data belong to the same bearer of its name. The settings are read last, from a snapshot
 //!    too, and the backup starts over if a tenant was deleted or reused since its [`Start`].
+//! 5. All ranges belong to one history. The backup starts over if a recovery is undone meanwhile, or is about to be.
 //!
 //! These rules need a quorum in every range. Without one, [`survivors`] saves what is left.
 
@@ -38,7 +39,7 @@ use crate::services::peers;
 use crate::services::streams::StreamService;
 use backup_file::{Head, Record, Writer};
 use base_kv::Host;
-use base_kv_api::{KvError, Visit};
+use base_kv_api::{KvError, RangeId, Visit};
 use base_types::Message;
 use bytes::Bytes;
 use convert::record;
@@ -300,6 +301,7 @@ impl Source {
             false => Err(failed("the route store, which has the users and tokens, has no quorum")),
         };
         let id = random_number().map_err(failed)?;
+        let recovered = node.recovered_groups();
         let start = Start::now(self.store.view(), false);
         let mut streams = self.stream_names();
         node.retain.snapshot(&mut |before| {
@@ -332,7 +334,7 @@ impl Source {
                 self.runtime.block_on(node.retain.fresh()).map_err(failed)?;
                 node.retain.snapshot(&mut |retained| {
                     catch_up()?;
-                    self.with_settings(&start, |settings| {
+                    self.with_settings(&start, &recovered, |settings| {
                         let Some(late) = Late::find(before, retained)? else { return Ok(()) };
                         is_written = true;
                         begin.take().into_iter().for_each(|begin| _ = begin.send(()));
@@ -373,13 +375,18 @@ impl Source {
         }
     }
 
-    /// Like [`Start::with_settings`], with only the settings that the receiver can read.
+    /// Like [`Start::with_settings`], with only the settings that the receiver can read. This is the last
+    /// snapshot, so it also fails unless the recoveries stand that this node had `recovered` before the first one.
     fn with_settings(
         &self,
         start: &Start<'_>,
+        recovered: &[RangeId],
         with: impl FnOnce(Settings<'_>) -> Result<(), KvError>,
     ) -> Result<(), KvError> {
         start.with_settings(self.membership.as_deref(), |all| {
+            if !self.runtime.block_on(self.node.recoveries_stand(recovered)) {
+                return Err(failed("a recovery is replacing this node's data, or is being undone; try again"));
+            }
             with(if self.may_extend { all } else { all.into_format_1() })
         })
     }

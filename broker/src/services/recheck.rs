@@ -4,12 +4,15 @@ use super::editor::Editor;
 use super::peers;
 use crate::cluster::Membership;
 use axum::http::StatusCode;
+use base_kv_api::RangeId;
 use base_rpc::Mesh;
 use base_types::{NodeId, TenantId};
 use futures_util::future::join_all;
+use hermod_data_path::delivery::node::Node;
 use management::{AskError, ask};
 use metadata_store::{Author, ChangeError, Key, Store, Table, Version, View};
 use std::time::Duration;
+use telemetry::Caller;
 use tokio::time::timeout;
 
 /// Maximum wait for a quorum, before the other nodes are asked about a token for the whole cluster.
@@ -35,6 +38,15 @@ pub(crate) async fn token<F: Future<Output = bool>>(
         }
     }
     editor.check_token()
+}
+
+/// Fails for the token of a tenant unless the recoveries stand that this node had `recovered` before it confirmed the
+/// token. The tenant's name may have another bearer in the history of a recovery that is being undone (P13).
+pub(crate) async fn history(node: &Node, caller: &Caller, recovered: &[RangeId]) -> Result<(), AskError> {
+    if caller.is_confined && !node.recoveries_stand(recovered).await {
+        return Err(AskError::Failed("a recovery is replacing this node's data; try again".to_owned()));
+    }
+    Ok(())
 }
 
 /// Returns whether another node knows that a token was removed. Nodes that count as dead are asked too, because data

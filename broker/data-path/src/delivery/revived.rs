@@ -39,16 +39,17 @@ pub fn is_brought_back(below: &DeletedBelow, inbox: &ClientKey, incarnation: u64
 }
 
 impl Node {
-    /// Returns the Raft groups of the routes and sessions that this node uses now, and that a recovery has created.
+    /// Returns the Raft groups of all stores that this node uses now, and that a recovery has created.
     pub fn recovered_groups(&self) -> Vec<RangeId> {
-        let all = self.dist.lineage().into_iter().chain(self.inbox.lineages());
+        let all = self.dist.lineage().into_iter().chain(self.retain.lineage()).chain(self.inbox.lineages());
         all.filter(|group| group.recovered_at().is_some()).collect()
     }
 
     /// Returns whether these are still the [`Self::recovered_groups`], and no reachable node is about to undo one.
     ///
-    /// After a partition, each range returns to the quorum's history at a moment of its own. Until the last one has,
-    /// data from a recovered range must not replace or remove data in another range (P5).
+    /// After a partition, the ranges that were not recovered rejoin the quorum before the recoveries are undone. Data
+    /// from a recovered range must not replace or remove their data (P5), nor be read together with it (P13). Take
+    /// `recovered` before the first read, and call this after the last one.
     pub async fn recoveries_stand(&self, recovered: &[RangeId]) -> bool {
         let asked: Vec<_> = recovered.iter().map(|group| self.dist.is_outlasted(*group)).collect();
         !join_all(asked).await.contains(&true) && self.recovered_groups() == recovered

@@ -127,6 +127,22 @@ async fn a_deletion_from_a_recovery_that_is_being_undone_removes_no_retained_mes
     assert!(!node.recoveries_stand(&[recovered]).await, "the recovery is undone already");
 }
 
+#[tokio::test]
+async fn a_recovery_of_only_the_retained_messages_does_not_stand_while_or_after_it_is_undone() {
+    let cluster = Cluster::start(1).await;
+    let member = &cluster.members[0];
+    let (node, original) = (&member.node, RangeId { id: 0, lineage: 1, epoch: 1 });
+    let recovered = original.recovered(node.clock.wall(), 0, 1);
+    *member.to_retained.id.lock() = Some(recovered);
+    let before = node.recovered_groups();
+    assert!(node.recoveries_stand(&before).await);
+    *member.to_routes.outlasted.lock() = Some(recovered);
+    assert!(!node.recoveries_stand(&before).await);
+    *member.to_routes.outlasted.lock() = None;
+    *member.to_retained.id.lock() = Some(original);
+    assert!(!node.recoveries_stand(&before).await);
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_retained_message_whose_commit_is_heard_after_a_deletion_reaches_no_session_of_the_later_tenant() {
     let cluster = Cluster::start(2).await;

@@ -59,6 +59,11 @@ impl Cluster for Stale {
         if self.has_read.load(Relaxed) || caller.tenant.is_some() { self.verdict.clone() } else { Ok(()) }
     }
 
+    /// A recovery is undone during the first read.
+    fn history(&self) -> Vec<u64> {
+        if self.has_read.load(Relaxed) { Vec::new() } else { vec![7] }
+    }
+
     async fn back_up(&self, _: BackupOptions) -> Result<mpsc::Receiver<io::Result<Bytes>>, AskError> {
         self.has_read.store(true, Relaxed);
         let (sender, parts) = mpsc::channel(1);
@@ -141,6 +146,15 @@ async fn the_form_for_tokens_does_nothing_if_its_page_would_be_withheld() {
     let node = Arc::new(Stale { verdict: unconfirmed(), has_read: AtomicBool::new(false), tenant: Some("acme") });
     assert_eq!(send_to(Arc::clone(&node), "POST /ui/tokens").await.0, 503);
     assert!(!node.has_read.load(Relaxed), "the request has reached the cluster");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_tenant_gets_no_data_that_was_read_while_a_recovery_was_undone() {
+    let node = Arc::new(Stale { verdict: Ok(()), has_read: AtomicBool::new(false), tenant: Some("acme") });
+    for is_withheld in [true, false] {
+        let (_, body) = send_to(Arc::clone(&node), "GET /api/v1/retained?filter=%23").await;
+        assert_eq!(body.contains("recovery has just replaced"), is_withheld, "{body}");
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -100,10 +100,11 @@ impl Follower {
         if caller.role != self.role || caller.tenant != self.tenant {
             return None;
         }
+        let history = self.management.cluster.history();
         let (period, sections) = self.page.look(self.peer, &self.headers).await;
         self.period = period;
         let sections = sections?;
-        let rechecked = recheck_reader(&self.management, self.peer, &self.headers).await;
+        let rechecked = recheck_reader(&self.management, self.peer, &self.headers, &history).await;
         match rechecked {
             Ok(()) => self.queue(&sections),
             // The browser gets the changes once a quorum confirms its token.

@@ -259,6 +259,7 @@ impl Source {
         parts: &mpsc::Sender<io::Result<Bytes>>,
     ) -> Result<bool, KvError> {
         let (node, id) = (&self.node, random_number().map_err(failed)?);
+        let recovered = node.recovered_groups();
         let start = Start::now(self.store.view(), true);
         let listings = self.listings_once_recent(begin)?;
         let replicas = self.host.readable_replicas(SESSIONS).ok_or_else(replacing)?;
@@ -292,7 +293,7 @@ impl Source {
                 if !elsewhere.is_empty() {
                     self.listings_once_recent(begin)?;
                 }
-                self.with_settings(&start, |settings| {
+                self.with_settings(&start, &recovered, |settings| {
                     let head = settings.describe(head.clone());
                     if head.lacks_users && self.host.readable_replicas(STORE).is_none() {
                         return Err(replacing());
