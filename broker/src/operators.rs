@@ -224,8 +224,9 @@ impl Nodes {
                 subscriptions::change(node, tenant, &client_id, &filter, qos).await,
             LiveReceivers { topic } => messages::live_receivers(node, tenant, &topic).await,
             SessionReceivers { topic } => messages::session_receivers(node, tenant, &topic),
-            Retained(search) => messages::retained(node, tenant, &search),
-            TopicLevels { under } => messages::topic_levels(node, tenant, &under),
+            Retained(search) => messages::unless_undone(node, || messages::retained(node, tenant, &search)).await,
+            TopicLevels { under } =>
+                messages::unless_undone(node, || messages::topic_levels(node, tenant, &under)).await,
             Publish(message) => messages::publish(node, tenant, message, || editor.check_token()).await?,
             Retain(message) =>
                 messages::retain(node, tenant, message, editor.has_stored_token(), || editor.check_token()).await?,

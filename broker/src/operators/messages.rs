@@ -105,6 +105,14 @@ fn parse_filter(filter: &str) -> Result<TopicFilter, String> {
     TopicFilter::new(filter.to_owned()).map_err(|error| format!("filter={filter:?} is not a topic filter: {error}"))
 }
 
+/// Returns what a leader has read, unless a recovery of its node is being undone. After a partition, the quorum's
+/// leader has to answer instead, because the caller's token may belong to another tenant with the same name (P13).
+pub(super) async fn unless_undone<T>(node: &Node, read: impl FnOnce() -> Option<T>) -> Option<T> {
+    let recovered = node.recovered_groups();
+    let found = read()?;
+    node.recoveries_stand(&recovered).await.then_some(found)
+}
+
 /// Lists retained messages that match a search. Returns `None` if another node leads the store of retained messages.
 pub(super) fn retained(
     node: &Node,
