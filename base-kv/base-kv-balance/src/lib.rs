@@ -37,6 +37,7 @@ mod leader;
 mod lineages;
 mod placement_history;
 mod plugin;
+mod range_order;
 mod recovery;
 mod redundant;
 mod registry;

@@ -1,6 +1,7 @@
 //! The balancer that recovers ranges after the majority of their voters was lost.
 
 use crate::condition_times::ConditionTimes;
+use crate::range_order::RangeOrder;
 use crate::registry::{BalancerKind, StoreSetup};
 use crate::view::{SOON, quorum, sooner};
 use base_kv_api::balance::{Balancer, Command, Decision, Landscape, Liveness};
@@ -29,6 +30,7 @@ pub struct Recovery {
     timeout: Duration,
     timeout_after_start: Duration,
     lost: ConditionTimes<(RangeId, ReplicaId)>,
+    order: RangeOrder,
     why: String,
 }
 
@@ -91,7 +93,14 @@ impl Recovery {
     #[must_use]
     pub fn new(mode: RecoveryMode, timeout: Duration) -> Self {
         let timeout_after_start = TIMEOUT_AFTER_START;
-        Self { mode, timeout, timeout_after_start, lost: ConditionTimes::default(), why: String::new() }
+        Self {
+            mode,
+            timeout,
+            timeout_after_start,
+            lost: ConditionTimes::default(),
+            order: RangeOrder::default(),
+            why: String::new(),
+        }
     }
 
     /// Returns for how long the balancer still waits for a voter; `None` if the voter is not lost.
@@ -278,7 +287,9 @@ impl Balancer for Recovery {
         self.lost.observe(now, lost.collect::<Vec<_>>());
         self.why.clear();
         let mut decision = Decision::Idle;
-        for survey in &landscape.surveys {
+        let mut surveys: Vec<&Survey> = landscape.surveys.iter().collect();
+        surveys.sort_by_key(|survey| self.order.rank(survey.range));
+        for survey in surveys {
             let (next, why) = self.look(now, landscape, survey);
             if !self.why.is_empty() {
                 self.why.push_str("; ");
@@ -291,6 +302,10 @@ impl Balancer for Recovery {
             decision = sooner(decision, next);
         }
         decision
+    }
+
+    fn settled(&mut self, now: Duration, command: &Command, outcome: Result<(), &str>) {
+        self.order.settled(now, command, outcome);
     }
 
     fn why(&self) -> &str {

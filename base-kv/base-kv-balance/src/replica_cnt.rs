@@ -9,6 +9,7 @@ mod spread;
 use crate::agreement::{ALL, agreed, agreed_voters};
 use crate::backoff::Backoff;
 use crate::condition_times::ConditionTimes;
+use crate::range_order::RangeOrder;
 use crate::registry::{BalancerKind, StoreSetup};
 use crate::view::{SOON, is_alive, is_divided, is_spread, led, quorum, sooner, winner_over};
 use base_kv_api::balance::{Balancer, Command, Decision, Landscape, Liveness, ReplicaView, Role};
@@ -92,6 +93,7 @@ pub struct ReplicaCnt {
     movable: ConditionTimes<RangeId>,
     draining: ConditionTimes<NodeId>,
     refused: Backoff<NodeId>,
+    order: RangeOrder,
     why: String,
     advice: Option<String>,
 }
@@ -227,6 +229,7 @@ impl ReplicaCnt {
             movable: ConditionTimes::default(),
             draining: ConditionTimes::default(),
             refused: Backoff::default(),
+            order: RangeOrder::default(),
             why: String::new(),
             advice: None,
         })
@@ -483,7 +486,7 @@ impl Balancer for ReplicaCnt {
     }
 
     fn balance(&mut self, now: Duration, landscape: &Landscape) -> Decision {
-        let led = led(landscape);
+        let mut led = led(landscape);
         self.policy = self.own.agreed(landscape, &led);
         self.observe(now, landscape, &led);
         self.why.clear();
@@ -497,6 +500,7 @@ impl Balancer for ReplicaCnt {
             .collect();
         self.uneven.observe(now, two);
         let mut decision = if may_move { Decision::WakeAfter(SOON) } else { Decision::Idle };
+        led.sort_by_key(|leader| self.order.rank(leader.range));
         for leader in led {
             decision = sooner(decision, self.step(now, landscape, &shares, leader));
             if matches!(decision, Decision::Now(_)) {
@@ -518,6 +522,7 @@ impl Balancer for ReplicaCnt {
     }
 
     fn settled(&mut self, now: Duration, command: &Command, outcome: Result<(), &str>) {
+        self.order.settled(now, command, outcome);
         if let Command::AddLearner { node, .. } = command {
             match outcome {
                 Ok(()) => self.refused.accepted(node),

@@ -1,6 +1,7 @@
 //! The balancer that removes a learner from a Raft group if the node of the learner no longer has the replica.
 
 use crate::condition_times::ConditionTimes;
+use crate::range_order::RangeOrder;
 use crate::registry::{BalancerKind, StoreSetup};
 use crate::view::{SOON, is_alive, led};
 use base_kv_api::balance::{Balancer, Command, Decision, Landscape, ReplicaView};
@@ -18,6 +19,7 @@ use std::time::Duration;
 pub struct UnreachableReplicaRemoval {
     suspicion: Duration,
     missing: ConditionTimes<(RangeId, ReplicaId)>,
+    order: RangeOrder,
     why: String,
 }
 
@@ -52,7 +54,7 @@ impl UnreachableReplicaRemoval {
     /// Returns a balancer that removes learners after they have been missing for `suspicion`.
     #[must_use]
     pub fn new(suspicion: Duration) -> Self {
-        Self { suspicion, missing: ConditionTimes::default(), why: String::new() }
+        Self { suspicion, missing: ConditionTimes::default(), order: RangeOrder::default(), why: String::new() }
     }
 }
 
@@ -71,7 +73,8 @@ impl Balancer for UnreachableReplicaRemoval {
     }
 
     fn balance(&mut self, now: Duration, landscape: &Landscape) -> Decision {
-        let led = led(landscape);
+        let mut led = led(landscape);
+        led.sort_by_key(|leader| self.order.rank(leader.range));
         self.missing.observe(
             now,
             led.iter()
@@ -102,6 +105,10 @@ impl Balancer for UnreachableReplicaRemoval {
             }
         }
         decision
+    }
+
+    fn settled(&mut self, now: Duration, command: &Command, outcome: Result<(), &str>) {
+        self.order.settled(now, command, outcome);
     }
 
     fn why(&self) -> &str {

@@ -5,4 +5,5 @@
 mod evicted;
 mod policies;
 mod recovery;
+mod refusals;
 mod regions;

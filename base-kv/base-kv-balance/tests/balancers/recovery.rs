@@ -18,7 +18,7 @@ fn on(node: u64) -> ReplicaId {
 /// Returns what the first node of `here` knows of a range of which only the replicas on `here` answer. The first
 /// `voters` nodes have voters, and the others have learners. `complete` is the result of the survey, and `known` says
 /// whether this node has met the lost nodes since its start.
-fn lost_majority(voters: u64, here: &[u64], complete: bool, known: bool) -> Landscape {
+pub(crate) fn lost_majority(voters: u64, here: &[u64], complete: bool, known: bool) -> Landscape {
     let members = 1..=here.iter().copied().max().unwrap_or(0).max(voters);
     let view = |node| {
         let alive = here.contains(&node);

@@ -1,0 +1,73 @@
+//! Tests that a range whose commands are refused does not hold up the other ranges of its node.
+
+use crate::policies::{RANGE, node, nodes, replica_cnt, seconds, with_range};
+use crate::recovery::lost_majority;
+use base_kv_api::RangeId;
+use base_kv_api::balance::{Balancer, Command, Decision, Landscape};
+use base_kv_api::recovery::Survey;
+use base_kv_balance::{Controller, Recovery, RecoveryMode, UnreachableReplicaRemoval};
+use std::time::Duration;
+
+/// Returns the view of node 1, which leads the ranges 8 to 10 with these members.
+fn three_ranges(count: u64, voters: &[u64], learners: &[u64]) -> Landscape {
+    (8..11).fold(nodes(count), |landscape, id| with_range(landscape, RangeId { id, ..RANGE }, voters, learners))
+}
+
+fn range_of(command: &Command) -> u64 {
+    match command {
+        Command::AddLearner { range, .. }
+        | Command::ChangeVoters { range, .. }
+        | Command::RemoveLearners { range, .. } => range.id,
+        Command::Recover(order) => order.range.id,
+        other => panic!("unexpected command: {other}"),
+    }
+}
+
+/// Refuses the command that the controller gives in each of six seconds, and returns the ranges of these commands.
+fn refused_ranges(balancer: impl Balancer, landscape: &Landscape) -> Vec<u64> {
+    let mut controller = Controller::new(vec![Box::new(balancer)]);
+    for now in (0..6).map(seconds) {
+        controller.next(now, landscape);
+        controller.settled(now, Err("no".into()));
+    }
+    controller.decisions().map(|record| range_of(&record.command)).collect()
+}
+
+#[test]
+fn each_range_gets_its_turn_to_change_its_voters() {
+    assert_eq!(refused_ranges(replica_cnt(3, -1), &three_ranges(3, &[1, 2], &[3])), [8, 9, 10, 8, 9, 10]);
+}
+
+#[test]
+fn each_range_gets_its_turn_to_remove_a_missing_learner() {
+    let mut landscape = three_ranges(4, &[1, 2, 3], &[4]);
+    node(&mut landscape, 4).replicas.clear();
+    assert_eq!(refused_ranges(UnreachableReplicaRemoval::new(Duration::ZERO), &landscape), [8, 9, 10, 8, 9, 10]);
+}
+
+#[test]
+fn each_range_gets_its_turn_to_recover() {
+    let mut landscape = lost_majority(3, &[1], false, true);
+    let survey = landscape.surveys.remove(0);
+    landscape.surveys = (8..11).map(|id| Survey { range: RangeId { id, ..RANGE }, ..survey.clone() }).collect();
+    assert_eq!(refused_ranges(Recovery::new(RecoveryMode::Lossy, Duration::ZERO), &landscape), [8, 9, 10, 8, 9, 10]);
+}
+
+#[test]
+fn a_range_that_overtakes_a_refused_one_is_the_only_one_that_moves_a_replica() {
+    let mut balancer = replica_cnt(3, -1);
+    let mut landscape = three_ranges(4, &[1, 2, 3], &[]);
+    let Decision::Now(first) = balancer.balance(seconds(0), &landscape) else { panic!("node 4 must get a replica") };
+    balancer.settled(seconds(0), &first, Err("no"));
+    let Decision::Now(second) = balancer.balance(seconds(60), &landscape) else { panic!("the pause is over") };
+    assert_eq!((range_of(&first), range_of(&second)), (8, 9));
+    balancer.settled(seconds(60), &second, Ok(()));
+    assert_eq!(balancer.balance(seconds(60), &landscape), Decision::Now(second), "the view is outdated");
+
+    landscape = (8..11).fold(nodes(4), |landscape, id| {
+        let learners: &[u64] = if id == 9 { &[4] } else { &[] };
+        with_range(landscape, RangeId { id, ..RANGE }, &[1, 2, 3], learners)
+    });
+    node(&mut landscape, 1).replicas[1].changing = true;
+    assert!(!matches!(balancer.balance(seconds(120), &landscape), Decision::Now(_)), "range 9 is still moving");
+}
