@@ -449,6 +449,13 @@ pub trait Balancer: Send + 'static {
     /// the reason to try something else next time.
     fn settled(&mut self, _now: Duration, _command: &Command, _outcome: Result<(), &str>) {}
 
+    /// Receives a command of the balancer that has to wait, because it was refused lately or has been undone several
+    /// times. Returns whether the balancer now puts its other ranges first. If so, it is asked again at once, until it
+    /// gives a command that need not wait, or repeats one that does.
+    fn postponed(&mut self, _command: &Command) -> bool {
+        false
+    }
+
     /// Returns the options that should have the same value on all nodes, each with the value on this node.
     fn settings(&self) -> Vec<(&'static str, String)> {
         Vec::new()

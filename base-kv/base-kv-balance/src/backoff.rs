@@ -35,13 +35,9 @@ impl<K: Ord + Clone> Backoff<K> {
         self.0.remove(key);
     }
 
-    /// Returns the time at which the last pause of the command `key` ends or ended; `None` if it was not refused.
-    pub(crate) fn until(&self, key: &K) -> Option<Duration> {
-        self.0.get(key).map(|(until, _)| *until)
-    }
-
     /// Returns the time until the command `key` may be repeated, or `None` if it may be repeated now.
     pub(crate) fn wait(&self, now: Duration, key: &K) -> Option<Duration> {
-        self.until(key)?.checked_sub(now).filter(|left| !left.is_zero())
+        let (until, _) = self.0.get(key)?;
+        until.checked_sub(now).filter(|left| !left.is_zero())
     }
 }

@@ -3,7 +3,7 @@
 use crate::backoff::Backoff;
 use crate::guard::objection;
 use crate::placement_history::PlacementHistory;
-use crate::view::sooner;
+use crate::view::{SOON, sooner};
 use base_kv_api::balance::{Balancer, Command, Decision, Landscape};
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
@@ -21,7 +21,8 @@ use std::time::Duration;
 ///
 /// The controller trusts no balancer. It refuses commands that could lose data, or that are based on an outdated list
 /// of members, and gives the balancer the reason ([`objection`]). If balancers undo each other's changes, it delays
-/// their commands, longer each time.
+/// their commands, longer each time. While a command is delayed, its balancer can give others
+/// ([`Balancer::postponed`]).
 pub struct Controller {
     policies: Vec<Policy>,
     /// Balancer that gave the command in progress, unless it has been replaced since.
@@ -55,6 +56,17 @@ impl Policy {
     }
 }
 
+/// The time for which a command has to wait, and whether its balancer can give another one meanwhile.
+enum Wait {
+    /// Only this command waits.
+    Command(Duration),
+    /// All commands of the balancer wait. After a command that was carried out, another one could be based on an
+    /// outdated state, and move a second replica at the same time.
+    Balancer(Duration),
+}
+
+/// Maximum number of commands of one balancer that are postponed in one decision.
+const POSTPONED_MAX: usize = 64;
 /// Number of past commands that the controller keeps.
 const DECISIONS_MAX: usize = 64;
 /// Time for which a command is not repeated after it was carried out, because the known state of the cluster may not
@@ -142,16 +154,11 @@ impl Controller {
         let mut rest = (Decision::Idle, None);
         for (index, decision) in decisions.into_iter().enumerate() {
             self.policies[index].held = None;
-            let decision = match decision {
-                Decision::Now(command) => match self.may(now, landscape, index, &command) {
-                    Ok(()) => {
-                        self.begin(now, index, &command);
-                        return (Decision::Now(command), Some(&self.policies[index].name));
-                    }
-                    Err(left) => Decision::WakeAfter(left),
-                },
-                waits => waits,
-            };
+            let decision = self.admit(now, landscape, index, decision);
+            if let Decision::Now(command) = &decision {
+                self.begin(now, index, command);
+                return (decision, Some(&self.policies[index].name));
+            }
             let merged = sooner(rest.0.clone(), decision);
             if merged != rest.0 {
                 rest = (merged, Some(index));
@@ -160,15 +167,42 @@ impl Controller {
         (rest.0, rest.1.map(|index| &*self.policies[index].name))
     }
 
+    /// Returns the first command of a balancer that need not wait, starting with its `decision`, or else the time after
+    /// which to ask it again.
+    fn admit(&mut self, now: Duration, landscape: &Landscape, index: usize, mut decision: Decision) -> Decision {
+        let (mut postponed, mut wake) = (Vec::new(), Decision::Idle);
+        while let Decision::Now(command) = decision {
+            if postponed.contains(&command) || postponed.len() == POSTPONED_MAX {
+                return wake;
+            }
+            match self.may(now, landscape, index, &command) {
+                Ok(()) => return Decision::Now(command),
+                Err(Wait::Balancer(left)) => return sooner(wake, Decision::WakeAfter(left)),
+                // A balancer that gives a command can't say when its other ranges are due.
+                Err(Wait::Command(left)) => wake = sooner(wake, Decision::WakeAfter(left.min(SOON))),
+            }
+            let policy = &mut self.policies[index];
+            if !policy.balancer.postponed(&command) {
+                return wake;
+            }
+            postponed.push(command);
+            decision = policy.decide(now, landscape);
+        }
+        sooner(wake, decision)
+    }
+
     /// Checks whether a balancer may give this command now. If not, returns the time to wait.
-    fn may(&mut self, now: Duration, landscape: &Landscape, index: usize, command: &Command) -> Result<(), Duration> {
-        if let Some(left) = self.pause(now, &self.policies[index].name, command) {
-            return Err(left);
+    fn may(&mut self, now: Duration, landscape: &Landscape, index: usize, command: &Command) -> Result<(), Wait> {
+        if let Some(left) = self.settling(now, command) {
+            return Err(Wait::Balancer(left));
+        }
+        if let Some(left) = self.refused.wait(now, &key(&self.policies[index].name, command)) {
+            return Err(Wait::Command(left));
         }
         if let Some(objection) = objection(landscape, command) {
             self.begin(now, index, command);
             self.settled(now, Err(objection));
-            return Err(SETTLE);
+            return Err(Wait::Balancer(SETTLE));
         }
         let Some((left, times)) = self.returns.wait(now, landscape, command) else { return Ok(()) };
         self.policies[index].held = Some(format!(
@@ -176,7 +210,7 @@ impl Controller {
              longer. Either another balancer or another version of this one has undone it, or, with `ackPolicy: \
              insync`, a voter often delays acknowledgements and loses its vote"
         ));
-        Err(left)
+        Err(Wait::Command(left))
     }
 
     fn begin(&mut self, now: Duration, index: usize, command: &Command) {
@@ -265,13 +299,13 @@ impl Controller {
         self.refused = Backoff::default();
     }
 
-    /// Returns how long a command has to wait because it was refused, or was carried out a moment ago.
-    fn pause(&self, now: Duration, name: &str, command: &Command) -> Option<Duration> {
+    /// Returns how long a command has to wait because it was carried out a moment ago.
+    fn settling(&self, now: Duration, command: &Command) -> Option<Duration> {
         let just_done = self.decisions.iter().rev().find_map(|record| match record.outcome {
             Outcome::Done(at) if record.command == *command => (at + SETTLE).checked_sub(now),
             _ => None,
         });
-        self.refused.wait(now, &key(name, command)).or(just_done).filter(|left| !left.is_zero())
+        just_done.filter(|left| !left.is_zero())
     }
 }
 

@@ -304,8 +304,13 @@ impl Balancer for Recovery {
         decision
     }
 
-    fn settled(&mut self, now: Duration, command: &Command, outcome: Result<(), &str>) {
-        self.order.settled(now, command, outcome);
+    fn settled(&mut self, _: Duration, command: &Command, outcome: Result<(), &str>) {
+        self.order.settled(command, outcome);
+    }
+
+    fn postponed(&mut self, command: &Command) -> bool {
+        self.order.put_last(command);
+        true
     }
 
     fn why(&self) -> &str {

@@ -522,13 +522,18 @@ impl Balancer for ReplicaCnt {
     }
 
     fn settled(&mut self, now: Duration, command: &Command, outcome: Result<(), &str>) {
-        self.order.settled(now, command, outcome);
+        self.order.settled(command, outcome);
         if let Command::AddLearner { node, .. } = command {
             match outcome {
                 Ok(()) => self.refused.accepted(node),
                 Err(_) => self.refused.refused(now, *node),
             }
         }
+    }
+
+    fn postponed(&mut self, command: &Command) -> bool {
+        self.order.put_last(command);
+        true
     }
 
     fn why(&self) -> &str {

@@ -283,6 +283,10 @@ impl Balancer for Counted {
         self.program.settled(now, command, outcome);
     }
 
+    fn postponed(&mut self, command: &Command) -> bool {
+        self.program.postponed(command)
+    }
+
     fn why(&self) -> &str {
         self.program.why()
     }

@@ -1,4 +1,4 @@
-//! Tests that a range whose commands are refused does not hold up the other ranges of its node.
+//! Tests that a range whose commands are refused or delayed does not hold up the other ranges of its node.
 
 use crate::policies::{RANGE, node, nodes, replica_cnt, seconds, with_range};
 use crate::recovery::lost_majority;
@@ -70,4 +70,60 @@ fn a_range_that_overtakes_a_refused_one_is_the_only_one_that_moves_a_replica() {
     });
     node(&mut landscape, 1).replicas[1].changing = true;
     assert!(!matches!(balancer.balance(seconds(120), &landscape), Decision::Now(_)), "range 9 is still moving");
+}
+
+#[test]
+fn no_second_replica_moves_while_the_view_does_not_show_the_first_move() {
+    let mut controller = Controller::new(vec![Box::new(replica_cnt(3, -1))]);
+    let landscape = three_ranges(4, &[1, 2, 3], &[]);
+    assert_eq!(next_range(&mut controller, 0, &landscape), Some(8));
+    controller.settled(seconds(0), Err("no".into()));
+    assert_eq!(next_range(&mut controller, 60, &landscape), Some(9));
+    controller.settled(seconds(60), Ok(()));
+    assert_eq!(next_range(&mut controller, 60, &landscape), None);
+}
+
+/// Returns the range of the command that the controller gives in this second.
+fn next_range(controller: &mut Controller, second: u64, landscape: &Landscape) -> Option<u64> {
+    let Decision::Now(command) = controller.next(seconds(second), landscape).0 else { return None };
+    Some(range_of(&command))
+}
+
+/// Returns the view of node 1, which leads the ranges 8 to 10. Node 3 has lost its vote in these ranges.
+fn demoted(ranges: &[u64]) -> Landscape {
+    (8..11).fold(nodes(3), |landscape, id| {
+        let (voters, learners) = [1_u64, 2, 3].split_at(if ranges.contains(&id) { 2 } else { 3 });
+        with_range(landscape, RangeId { id, ..RANGE }, voters, learners)
+    })
+}
+
+/// Returns a controller that delays the return of node 3 as a voter of the ranges 8 and 9 until second 32.
+fn after_lost_votes() -> Controller {
+    let mut controller = Controller::new(vec![Box::new(replica_cnt(3, -1))]);
+    for (second, landscape) in [(0, demoted(&[])), (1, demoted(&[8, 9])), (2, demoted(&[]))] {
+        controller.next(seconds(second), &landscape);
+        controller.settled(seconds(second), Ok(()));
+    }
+    controller
+}
+
+#[test]
+fn a_range_regains_its_voter_while_the_commands_of_earlier_ranges_are_delayed() {
+    let mut controller = after_lost_votes();
+    assert_eq!(next_range(&mut controller, 3, &demoted(&[8, 9, 10])), Some(10));
+    controller.settled(seconds(3), Ok(()));
+    assert_eq!(next_range(&mut controller, 31, &demoted(&[8, 9])), None, "the delay is as long as before");
+    assert_eq!(next_range(&mut controller, 32, &demoted(&[8, 9])), Some(8));
+}
+
+/// Nodes gossip the report, and decide again when gossip changes.
+#[test]
+fn delayed_ranges_are_checked_every_second_and_their_report_stays_the_same() {
+    let mut controller = after_lost_votes();
+    let mut reports: Vec<String> = Vec::new();
+    for now in (3..6).map(seconds) {
+        assert_eq!(controller.next(now, &demoted(&[8, 9])).0, Decision::WakeAfter(seconds(1)));
+        reports.extend(controller.undone().map(|(_, report)| report.to_owned()));
+    }
+    assert_eq!(reports, [reports[0].as_str(); 3]);
 }
