@@ -151,7 +151,8 @@ pub struct Timing {
     /// are pinged only if nothing was received on them during the interval.
     pub ping: Duration,
     /// Number of ping intervals after which a peer counts as dead if its connection for Raft messages stays silent.
-    /// Other connections may be silent four times as long.
+    /// Other connections may be silent four times as long. If all connections are silent while the peer answers through
+    /// a relay, they end after three intervals.
     pub silent_pings: u32,
     /// Longest suspension of this process (for example, while its machine sleeps) after which waiting commands and MQTT
     /// messages are still sent. After a longer suspension they are discarded, because clients may have continued on

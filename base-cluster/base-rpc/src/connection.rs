@@ -37,6 +37,8 @@ pub(crate) enum ConnectionError {
 
 /// Role of this node in a connection: it either makes calls or answers them.
 pub(crate) trait FrameHandler: Send {
+    /// Called each time bytes have arrived, even if they complete no frame.
+    fn on_read(&self);
     /// Handles received frames. Answers to pings go to `out` at once.
     fn on_frames(&mut self, frames: &mut Vec<Frame>, out: &mut VecDeque<Frame>) -> Result<(), ConnectionError>;
     /// Moves the waiting frames to `out`, from which they are written. If no frame waits, stores the waker of the task,
@@ -175,6 +177,7 @@ impl<H: FrameHandler> Connection<H> {
         // Reading comes first, because the tick below checks whether the peer has sent anything.
         if self.outgoing.len() < OUTGOING_MAX && self.handler.may_read() && self.poll_read(cx)?.is_ready() {
             self.activity.read = true;
+            self.handler.on_read();
             self.handle_received()?;
             is_busy = true;
         }

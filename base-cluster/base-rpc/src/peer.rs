@@ -67,12 +67,21 @@ pub(crate) struct Peer {
     round_trip: AtomicU64,
     /// Way to the peer while it can't be reached directly.
     route: Mutex<Option<Route>>,
+    /// Time at which bytes last arrived on any connection to or from the peer. Relayed messages don't count.
+    heard_at: Mutex<Instant>,
 }
 
 impl Peer {
     pub(crate) fn new(run: NodeRun, addr: SocketAddr, lanes: [OutgoingLane; 3]) -> Self {
         let (address, round_trip) = (Mutex::new((run.incarnation, addr)), AtomicU64::new(0));
-        Self { node: run.node, address, lanes, round_trip, route: Mutex::default() }
+        Self {
+            node: run.node,
+            address,
+            lanes,
+            round_trip,
+            route: Mutex::default(),
+            heard_at: Mutex::new(Instant::now()),
+        }
     }
 
     pub(crate) fn lane(&self, lane: Lane) -> &OutgoingLane {
@@ -142,6 +151,15 @@ impl Peer {
     /// Returns whether the connection for Raft messages is open.
     pub(crate) fn is_connected(&self) -> bool {
         self.lane(Lane::Raft).reach().0 == Reach::Reachable
+    }
+
+    /// Records that bytes have arrived on a connection to or from the peer.
+    pub(crate) fn heard(&self) {
+        *self.heard_at.lock() = Instant::now();
+    }
+
+    pub(crate) fn heard_at(&self) -> Instant {
+        *self.heard_at.lock()
     }
 
     pub(crate) fn route(&self) -> Option<Route> {

@@ -109,6 +109,11 @@ impl Route {
             .map_err(|error| self.error(to, outcome_of(&error)))
     }
 
+    /// Tests whether the relay reaches the peer.
+    fn probe(self, shared: &Arc<Shared>, peer: &Arc<Peer>) -> CallFuture {
+        self.call(shared, Arc::clone(peer), Lane::Raft, PROBE, Bytes::new(), shared.timing.connect)
+    }
+
     fn read_reply(self, to: NodeId, called: Result<Bytes, CallError>) -> Result<Bytes, CallError> {
         let reply = called.map_err(|error| self.error(to, outcome_of(&error)))?;
         match reply.first() {
@@ -143,28 +148,55 @@ fn outcome_of(error: &CallError) -> u8 {
 /// the `number`, which must be higher than those of all earlier connections to the peer, and lower than those of all
 /// later ones.
 pub(crate) async fn find_route(shared: Arc<Shared>, peer: Arc<Peer>, number: u64) {
-    let probe = |route: Route| {
-        let call = route.call(&shared, Arc::clone(&peer), Lane::Raft, PROBE, Bytes::new(), shared.timing.connect);
-        async move { call.await.map(|_| route) }
-    };
     if let Some(route) = peer.route() {
-        if probe(route).await.is_ok() {
+        if route.probe(&shared, &peer).await.is_ok() {
             return;
         }
         peer.drop_route(route);
     }
+    let Some(via) = find_relay(&shared, &peer).await else { return };
+    if peer.offer_route(Route { via, number }) {
+        let (node, (_, addr)) = (peer.node, peer.address());
+        tracing::info!(peer = %node, %addr, %via, "can't connect to node {node} at {addr}, so node {via} relays the messages to it. Check the network and the firewall between the two");
+    }
+}
+
+/// Probes a peer through all other connected nodes, and returns the first one that reaches it.
+async fn find_relay(shared: &Arc<Shared>, peer: &Arc<Peer>) -> Option<NodeId> {
     let relays = shared.peers().into_iter().filter(|relay| relay.node != peer.node && relay.is_connected());
     let mut probes = JoinSet::new();
-    for relay in relays {
-        base_task::critical("search for a relay").spawn_in(&mut probes, probe(Route { via: relay.node, number }));
+    for via in relays.map(|relay| relay.node) {
+        // A probe replaces no connection, so it needs no number.
+        let probe = Route { via, number: 0 }.probe(shared, peer);
+        base_task::critical("search for a relay").spawn_in(&mut probes, async move { probe.await.map(|_| via) });
     }
     while let Some(probed) = probes.join_next().await {
-        let Ok(Ok(route)) = probed else { continue };
-        if peer.offer_route(route) {
-            let (node, (_, addr), via) = (peer.node, peer.address(), route.via);
-            tracing::info!(peer = %node, %addr, %via, "can't connect to node {node} at {addr}, so node {via} relays the messages to it. Check the network and the firewall between the two");
+        if let Ok(Ok(via)) = probed {
+            return Some(via);
         }
-        return;
+    }
+    None
+}
+
+/// Waits until the link to a connected peer is broken: all connections to and from the peer have been silent for three
+/// ping intervals, although the peer answers through a relay.
+///
+/// This takes less time than [`Timing::silent_pings`](crate::Timing::silent_pings), because it rules out the other
+/// causes of silence. Packet loss stalls single connections, and a busy peer does not answer through a relay either.
+pub(crate) async fn link_broken(shared: &Arc<Shared>, peer: &Arc<Peer>) {
+    let ping = shared.timing.ping;
+    loop {
+        let heard_at = peer.heard_at();
+        tokio::time::sleep_until(heard_at + 2 * ping).await;
+        if peer.heard_at() != heard_at {
+            continue;
+        }
+        let answers = find_relay(shared, peer).await.is_some();
+        // After a pause of either process, the relayed response may arrive just before the direct ones.
+        tokio::time::sleep(ping).await;
+        if answers && peer.heard_at() == heard_at {
+            return;
+        }
     }
 }
 

@@ -106,6 +106,12 @@ impl ReplySink for PendingReply {
 }
 
 impl FrameHandler for Responder {
+    fn on_read(&self) {
+        if let Some(peer) = self.shared.peer(self.from.node) {
+            peer.heard();
+        }
+    }
+
     fn on_frames(&mut self, frames: &mut Vec<Frame>, out: &mut VecDeque<Frame>) -> Result<(), ConnectionError> {
         self.silent_ticks = 0;
         let _handling = self.access.lock_handlers();

@@ -8,7 +8,7 @@ use crate::hello::Hello;
 use crate::mesh::{CallError, Lane};
 use crate::peer::Peer;
 use crate::refusal::{Refusal, RefusedBecause};
-use crate::relay::find_route;
+use crate::relay::{find_route, link_broken};
 use crate::shared::Shared;
 use crate::stats::GaugeGuard;
 use std::collections::VecDeque;
@@ -95,6 +95,7 @@ async fn connect(
             return Some(Err(refusal));
         }
     };
+    peer.heard();
     // The peer may have been restarted since its address was learned. Then all other lanes have to connect again, while
     // this one continues.
     peer.restarted(shared, stream.peer.incarnation, Some(lane));
@@ -122,6 +123,7 @@ async fn connect(
         biased;
         () = outgoing.replaced(task) => ConnectionError::Superseded,
         error = Box::pin(connection.run()) => error,
+        () = link_broken(shared, peer), if outgoing.is_permanent() => ConnectionError::TimedOut,
     };
     Some(Ok(error))
 }
@@ -151,6 +153,10 @@ impl Caller {
 }
 
 impl FrameHandler for Caller {
+    fn on_read(&self) {
+        self.peer.heard();
+    }
+
     fn on_frames(&mut self, frames: &mut Vec<Frame>, _: &mut VecDeque<Frame>) -> Result<(), ConnectionError> {
         let outgoing = self.peer.lane(self.lane);
         let mut state = outgoing.lock_for(self.task).ok_or(ConnectionError::Superseded)?;
