@@ -96,6 +96,8 @@ struct Losses {
     commits: AtomicBool,
     /// Time since which some answers to Raft messages are late, as if TCP had to send them again.
     jitter: Mutex<Option<Instant>>,
+    /// Time that all answers to Raft messages take.
+    round_trip: Mutex<Option<Duration>>,
 }
 
 struct Lossy {
@@ -136,9 +138,10 @@ impl Mesh for Lossy {
         let has_no_commits = service == Service::RAFT && self.losses.commits.load(Ordering::Relaxed);
         let body = if has_no_commits { without_commits(body) } else { body };
         let is_late = self.losses.jitter.lock().is_some_and(|since| since.elapsed().as_millis() % 500 < 200);
-        if service == Service::RAFT && is_late {
+        let delay = if is_late { Some(Duration::from_millis(200)) } else { *self.losses.round_trip.lock() };
+        if let Some(delay) = delay.filter(|_| service == Service::RAFT) {
             let answer = self.mesh.call(to, lane, service, body, deadline);
-            return Box::pin(async move { tokio::join!(answer, tokio::time::sleep(Duration::from_millis(200))).0 });
+            return Box::pin(async move { tokio::join!(answer, tokio::time::sleep(delay)).0 });
         }
         let is_read = service == Service::RANGE && body.get(1) == Some(&kind::READ);
         if is_read && *self.losses.reads.lock() == Some(to) {
@@ -611,6 +614,11 @@ impl Cluster {
     /// Delays some answers to the Raft messages of a node by 200 ms.
     pub(super) fn add_jitter(&self, node: usize) {
         *self.disks[node].losses.jitter.lock() = Some(Instant::now());
+    }
+
+    /// Delays all answers to the Raft messages of a node.
+    pub(super) fn set_round_trip(&self, node: usize, time: Duration) {
+        *self.disks[node].losses.round_trip.lock() = Some(time);
     }
 
     /// Loses the questions of a node for the read index of another node.

@@ -166,6 +166,25 @@ async fn replace_a_silent_leader(cluster: &mut Cluster) -> Result<(), ExecuteErr
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_leader_with_distant_voters_confirms_a_read_within_two_round_trips() {
+    let mut cluster = Cluster::of(3).await;
+    cluster.grow().await;
+    let leader = cluster.leader().await;
+    soon(cluster.range(leader).linearize()).await.unwrap();
+    let round_trip = Duration::from_millis(240);
+    cluster.set_round_trip(leader, round_trip);
+    // Each read begins at another point of the heartbeat that is in flight.
+    for pause in [0, 30, 60, 90, 150].map(Duration::from_millis) {
+        tokio::time::sleep(pause).await;
+        let began = Instant::now();
+        soon(cluster.range(leader).linearize()).await.unwrap();
+        let took = began.elapsed();
+        assert!(took < 2 * round_trip + Duration::from_millis(60), "took {took:?} after a pause of {pause:?}");
+    }
+    cluster.shutdown().await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_leader_that_stops_after_all_others_waits_for_nobody() {
     let mut cluster = Cluster::of(3).await;
     cluster.grow().await;

@@ -5,7 +5,7 @@ use super::proposer;
 use super::queue::{Limits, Queue};
 use super::reads::Reads;
 use super::remote::Remote;
-use super::replica::{Phase, Replica, Shared};
+use super::replica::{Phase, READ_WAIT, Replica, Shared};
 use super::session::Session;
 use super::{RangeSpec, RangeStats};
 use crate::budget::Limit;
@@ -45,8 +45,6 @@ pub(crate) struct Client {
 /// Maximum time that `linearize` waits until the replica on this node has applied everything that was committed before
 /// the call.
 const LINEARIZE_WAIT: Duration = Duration::from_secs(5);
-/// Maximum time that a leader may take to report up to which log entry it has committed (its read index).
-const READ_WAIT: Duration = Duration::from_secs(1);
 const READ_AGAIN: Duration = Duration::from_millis(20);
 /// Pause for the task that proposes the commands, until it has noticed a new Raft group.
 const PROPOSER_WAIT: Duration = Duration::from_millis(1);

@@ -25,7 +25,7 @@ use base_kv_api::{KvError, MutateError, RangeId, ReplicaId};
 use base_types::{Clock, NodeId, WallMs};
 use futures_util::future::BoxFuture;
 use openraft::async_runtime::watch::WatchReceiver;
-use openraft::{ReadPolicy, ServerState};
+use openraft::{LinearizerOption, ReadPolicy, ServerState};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicBool;
@@ -34,6 +34,9 @@ use std::time::Duration;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 use tracing::Instrument;
+
+/// Maximum time that a leader may take to report up to which log entry it has committed (its read index).
+pub(super) const READ_WAIT: Duration = Duration::from_secs(1);
 
 /// Running replica of a range.
 pub(crate) struct Replica {
@@ -322,7 +325,10 @@ impl Replica {
     /// Returns the read index: a replica that has applied all log entries up to this index has everything that is
     /// committed now. Returns `None` unless this replica is certain to lead.
     pub(crate) async fn read_index(&self) -> Option<u64> {
-        let linearizer = self.raft.get_read_linearizer(ReadPolicy::ReadIndex).await.ok()?;
+        // By default, openraft waits for one lease. That is too short for two round trips: the heartbeat in flight, and
+        // the next one, which confirms the read.
+        let option = LinearizerOption::from(ReadPolicy::ReadIndex).with_wait_timeout(self.stretch(READ_WAIT));
+        let linearizer = self.raft.get_read_linearizer(option).await.ok()?;
         Some(linearizer.read_log_id().index())
     }
 
