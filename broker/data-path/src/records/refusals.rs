@@ -58,6 +58,8 @@ pub(crate) enum Reason {
     DamagedDeletion,
     /// The client has logged in after a deletion of its tenant that is now lost or undone.
     LostDeletion,
+    /// Settings that a connection keeps from its CONNECT have changed since the authentication.
+    SettingsChanged,
     /// Other nodes serve the tenant of the client.
     OtherGroup,
     /// The session of the client id belongs to another user.
@@ -104,6 +106,7 @@ impl Reason {
             Self::TenantDisabled => "the tenant of the client is disabled",
             Self::DamagedDeletion => "the deletion record of the client's tenant is damaged",
             Self::LostDeletion => "an earlier deletion of the client's tenant was lost or undone",
+            Self::SettingsChanged => "the settings of the client's tenant changed while it was connecting",
             Self::OtherGroup => "the tenant of the client has another group of nodes than this node",
             Self::OtherUser => "the session of this client id belongs to another user",
         }
@@ -135,6 +138,7 @@ impl Reason {
             | Self::IdOfBridge
             | Self::DamagedDeletion
             | Self::LostDeletion
+            | Self::SettingsChanged
             | Self::Banned(_) => None,
         }
     }

@@ -501,6 +501,11 @@ impl Shard {
             conn.report.refusal = Some(Reason::SubscriptionUndecided);
             return Err(ReasonCode::ServerUnavailable.into());
         }
+        // The node may have caught up since the authentication. An outdated expiry could end the stored session (P1).
+        if conn.has_outdated_settings() {
+            conn.report.refusal = Some(Reason::SettingsChanged);
+            return Err(ReasonCode::ServerBusy.into());
+        }
         let is_persistent = request.expiry_secs > 0;
         let (tenant, now) = (&conn.identity.tenant, self.node.clock.now());
         let is_here = || self.node.registry.find(id).is_some();

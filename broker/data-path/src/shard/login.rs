@@ -178,6 +178,16 @@ impl Conn {
         let LoginStart::Read(start) = self.identity.login_start else { return false };
         now.saturating_duration_since(start) > CLIENT_TIMEOUT && self.is_closed_by_client()
     }
+
+    /// Returns whether the tenant has changed a setting that this connection [would keep](Settings::updated).
+    pub(super) fn has_outdated_settings(&self) -> bool {
+        let (own, current) = (self.session.settings(), self.identity.tenant.settings());
+        if self.identity.bridge.is_some() {
+            let current = for_bridge(&current);
+            return own.updated(&current) != *current;
+        }
+        !std::ptr::eq(own, &**current) && own.updated(&current) != **current
+    }
 }
 
 /// Returns a tenant's settings without those that would keep a bridge from queuing messages.

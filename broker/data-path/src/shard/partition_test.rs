@@ -7,6 +7,7 @@ use async_trait::async_trait;
 use base_types::{ClientId, ClientKey, QoS, TenantId};
 use mqtt_auth::{Access, AccessConfig, Answer, ConnectInfo, Grant, Provider, UserName};
 use mqtt_codec::{Connect, Disconnect, Packet, Publish, ReasonCode, Version};
+use mqtt_session::Settings;
 use retain_store::RetainConfig;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -254,4 +255,43 @@ async fn a_login_that_is_abandoned_while_its_node_catches_up_leaves_the_session_
     until("the login is dropped", || node.metrics.node().refused.get(counters::TRANSPORT_CLOSED) == 1).await;
     assert_eq!(node.inbox.incarnation(&id), session);
     until("its message is counted", || node.metrics.node().dropped.get(counters::UNAVAILABLE) == 1).await;
+}
+
+/// Resumes a session on a node that has the settings `stale`, and gets the default ones while the login waits for it to
+/// catch up. Returns the reason code in CONNACK.
+async fn resume_while_settings_change(stale: Settings) -> ReasonCode {
+    let cluster = Cluster::start(2).await;
+    let id = ClientKey { tenant: TenantId::default(), client: ClientId::new("device").unwrap() };
+    let Member { node, at, to_inboxes, .. } = &cluster.members[1];
+    let configure = |settings: Settings| node.tenants.configure(&[(TenantId::default(), Arc::new(settings))].into());
+    drop(cluster.connect(0, persistent(Version::V5, "device")).await);
+    until("the session is released", || node.inbox.is_persistent(&id) && node.inbox.holder(&id).is_none()).await;
+
+    configure(stale);
+    to_inboxes.is_electing.store(true, Ordering::Relaxed);
+    cluster.skip(Duration::from_secs(1));
+    let before = node.clock.now();
+    let mut device = Device::begin(*at, persistent(Version::V5, "device")).await;
+    until("the login waits for a confirmation", || node.confirmation.is_wanted_since(before)).await;
+    configure(Settings::default());
+    to_inboxes.is_electing.store(false, Ordering::Relaxed);
+
+    let Some(Packet::ConnAck(ack)) = device.answer().await else { panic!("the login got no CONNACK") };
+    assert!(cluster.connect(0, persistent(Version::V5, "device")).await.session_present);
+    ack.reason_code
+}
+
+#[tokio::test]
+async fn a_login_that_waits_for_its_node_does_not_give_its_session_an_outdated_expiry() {
+    let transient = Settings { force_transient: true, ..Settings::default() };
+    let brief = Settings { max_session_expiry_seconds: 1, ..Settings::default() };
+    for stale in [transient, brief] {
+        assert_eq!(resume_while_settings_change(stale).await, ReasonCode::ServerBusy);
+    }
+}
+
+#[tokio::test]
+async fn a_login_that_waits_for_its_node_is_accepted_after_a_change_that_applies_to_connected_clients() {
+    let stale = Settings { total_connections: 100, session_inbox_size: 1, ..Settings::default() };
+    assert_eq!(resume_while_settings_change(stale).await, ReasonCode::Success);
 }
