@@ -36,13 +36,13 @@ use crate::services::editor::Editor;
 use crate::services::errors::refused;
 use crate::services::peers::{Answer, call};
 use crate::services::tokens::{OwnToken, Tokens};
-use crate::services::{self, Services, acl, recheck};
+use crate::services::{self, Services, acl, deleted_data, recheck};
 use async_trait::async_trait;
 use base_cluster::MemberState;
 use base_kv::Host;
 use base_rpc::{Handler, Mesh, Reply, Service};
 use base_task::{isolated, service};
-use base_types::{NodeId, NodeRun, TenantId};
+use base_types::{NodeId, NodeRun};
 use bytes::Bytes;
 use figures::Reported;
 use hermod_data_path::delivery::node::Node;
@@ -203,12 +203,8 @@ impl Nodes {
     async fn answer_with(&self, editor: &Editor<'_>, question: Question) -> Result<Value, AskError> {
         let (node, me) = (&self.node, &self.me);
         let Services { backups, bans, bridges, drain, history, rebalance, tokens, .. } = &self.services;
-        let (tenant, question) = match question {
-            Question::OfTenant { tenant, question } => (TenantId::new(tenant), *question),
-            question => (Ok(TenantId::default()), question),
-        };
-        let tenant = &tenant.map_err(refused)?;
-        services::deleted_data::refuse_if_damaged(node, tenant)?;
+        let (tenant, question) = deleted_data::accept_question(node, question)?;
+        let tenant = &tenant;
         if let Some(status) = self.status.as_deref().filter(|_| depends_on_log_format(&question)) {
             wait_for_log_format(status).await;
         }
@@ -395,7 +391,7 @@ impl management::Cluster for Nodes {
         if let MemberState::Dead(since) = member.state {
             return Err(AskError::Away(format!("the node has not answered for {} s", since.elapsed().as_secs())));
         }
-        call(&*membership.rpc, member.run.node, &question).await
+        call(&*membership.rpc, member.run.node, &deleted_data::with_generation(&self.node, question)).await
     }
 
     async fn change(&self, caller: &Caller, question: Question) -> Result<Changed<Value>, AskError> {

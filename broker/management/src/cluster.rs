@@ -181,7 +181,7 @@ impl OfTenant {
             let denied = Denied::Tenant { tenant: self.tenant.clone() };
             return Err(AskError::Status(StatusCode::FORBIDDEN, denied.to_string()));
         }
-        Ok(Question::OfTenant { tenant: self.tenant.clone(), question: Box::new(question) })
+        Ok(Question::OfTenant { tenant: self.tenant.clone(), generation: None, question: Box::new(question) })
     }
 }
 

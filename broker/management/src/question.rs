@@ -55,6 +55,9 @@ macro_rules! questions {
             OfTenant {
                 /// Name of the tenant.
                 tenant: String,
+                /// Generation of the name on the node that asks. It is absent if a node asks itself, or runs 0.3.0.
+                #[serde(skip_serializing_if = "Option::is_none")]
+                generation: Option<u32>,
                 /// Question about this tenant.
                 question: Box<Question>,
             },
@@ -210,6 +213,17 @@ impl Question {
 mod tests {
     use super::*;
     use serde_json::json;
+
+    #[test]
+    fn a_question_about_a_tenant_may_lack_its_generation_as_in_version_0_3_0() {
+        for question in [
+            json!({ "ofTenant": { "tenant": "acme", "question": "traffic" } }),
+            json!({ "ofTenant": { "tenant": "acme", "generation": 0, "question": "traffic" } }),
+        ] {
+            let read: Question = serde_json::from_value(question.clone()).unwrap();
+            assert_eq!(serde_json::to_value(read).unwrap(), question);
+        }
+    }
 
     /// During a rolling upgrade, nodes of version 0.1.0 pass on these questions, and get them from newer nodes. Both
     /// refuse unknown fields.

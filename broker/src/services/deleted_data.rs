@@ -1,12 +1,13 @@
 //! Records which data the deletion of a tenant has removed, so that no recovery of another store brings it back.
 
+use super::errors::refused;
 use base_kv_api::RangeId;
 use base_types::{ClientKey, TenantId};
 use hermod_data_path::delivery::node::Node;
 use hermod_data_path::delivery::revived::{DeletedBelow, is_brought_back};
 use inbox_store::Division;
-use management::AskError;
 use management::words::shell;
+use management::{AskError, Question};
 use metadata_store::{Draft, Key, Row, Scope, Table, View};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, HashMap, HashSet};
@@ -89,6 +90,33 @@ pub(crate) fn refuse_if_damaged(node: &Node, tenant: &TenantId) -> Result<(), As
     }
     let name = tenant.as_str();
     Err(AskError::conflict(format!("the deletion record of the tenant {name:?} is damaged; the log says what to do")))
+}
+
+/// Adds this node's generation of the tenant to a question for another node.
+pub(crate) fn with_generation(node: &Node, mut question: Question) -> Question {
+    if let Question::OfTenant { tenant, generation, .. } = &mut question {
+        *generation = TenantId::new(tenant.clone()).ok().map(|tenant| node.tenants.generation(&tenant));
+    }
+    question
+}
+
+/// Returns the tenant that a question is about, and the question itself. Fails if the node that asks means another
+/// tenant with this name, because one of the two nodes has missed a deletion (P13).
+pub(crate) fn accept_question(node: &Node, question: Question) -> Result<(TenantId, Question), AskError> {
+    let (tenant, generation, question) = match question {
+        Question::OfTenant { tenant, generation, question } => {
+            (TenantId::new(tenant).map_err(refused)?, generation, *question)
+        }
+        question => (TenantId::default(), None, question),
+    };
+    if generation.is_some_and(|generation| !node.is_in_generation(&tenant, generation)) {
+        let name = tenant.as_str();
+        return Err(AskError::Failed(format!(
+            "the nodes don't agree yet on the latest deletion of the tenant {name:?}; try again"
+        )));
+    }
+    refuse_if_damaged(node, &tenant)?;
+    Ok((tenant, question))
 }
 
 /// Records that a tenant has no session below the numbers that these Raft groups have `counted`, and no other data
@@ -285,6 +313,32 @@ mod tests {
                 return assert_eq!(news.generation, 7);
             }
         }
+    }
+
+    #[tokio::test]
+    async fn a_node_answers_no_question_about_another_tenant_with_the_same_name() {
+        let cluster = Cluster::start(2).await;
+        let [current, behind] = [0, 1].map(|member| &*cluster.members[member].node);
+        let about = |tenant: &str| Question::OfTenant {
+            tenant: tenant.to_owned(),
+            generation: None,
+            question: Box::new(Question::Traffic),
+        };
+        let answers = |from: &Node, to: &Node, tenant: &str| {
+            let sent = with_generation(from, about(tenant)).to_bytes().unwrap();
+            accept_question(to, Question::from_bytes(&sent).unwrap()).is_ok()
+        };
+        let delete = |node: &Node| {
+            let record = r#"{"sessions":{},"generation":1}"#.to_owned();
+            apply(node, [(TenantId::new("acme").unwrap(), record)].into_iter());
+        };
+        delete(current);
+        assert!(!answers(current, behind, "acme"));
+        assert!(!answers(behind, current, "acme"));
+        assert!(answers(current, behind, "other"));
+        assert!(accept_question(current, about("acme")).is_ok(), "release 0.3.0 sends no generation");
+        delete(behind);
+        assert!(answers(current, behind, "acme"));
     }
 
     #[tokio::test]

@@ -22,6 +22,13 @@ impl Node {
         }
     }
 
+    /// Returns whether this node's records about a tenant are those of `generation`.
+    pub fn is_in_generation(&self, tenant: &TenantId, generation: u32) -> bool {
+        // This waits for a deletion that is being applied, whose records may not be cleared yet.
+        self.refresh_access_if_behind();
+        self.tenants.generation(tenant) == generation
+    }
+
     /// Returns whether the routes that were read before this call lead to the tenant of `generation`.
     /// The replica has each deletion that preceded these routes, but it may not be in force yet.
     pub(crate) fn routes_belong_to(&self, tenant: &TenantId, generation: u32) -> bool {

@@ -53,7 +53,8 @@ impl Backups {
         let Some(membership) = &self.membership else { return Vec::new() };
         let members = membership.cluster.members().borrow().clone();
         let question = Box::new(ask::Clients { client_ids }.into());
-        let question = Question::OfTenant { tenant: tenant.as_str().to_owned(), question };
+        let generation = Some(self.node.tenants.generation(&tenant));
+        let question = Question::OfTenant { tenant: tenant.as_str().to_owned(), generation, question };
         let answers = join_all(members.live_peers().map(|it| peers::call(&*membership.rpc, it.run.node, &question)));
         let clients = answers.await.into_iter().filter_map(|answer| answer.and_then(ask::Clients::decode).ok());
         clients
