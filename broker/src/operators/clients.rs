@@ -50,7 +50,7 @@ pub(super) fn connections(node: &Node, tenant: &TenantId, me: &NodeName, search:
         };
         has_version && text.as_ref().is_none_or(has)
     };
-    let mut found = node.directory.iter(tenant.clone(), after).filter(|(id, client)| is_wanted(id, client));
+    let mut found = node.connected_clients(tenant.clone(), after).filter(|(id, client)| is_wanted(id, client));
     let limit = search.limit.unwrap_or(usize::MAX);
     if let Some(order) = search.order {
         let full = if order == Order::Waiting { full_sessions(node, tenant) } else { HashMap::new() };
@@ -178,7 +178,7 @@ fn all_sessions(node: &Node, tenant: &TenantId) -> impl Iterator<Item = InboxSum
 pub(super) fn some(node: &Node, tenant: &TenantId, me: &NodeName, client_ids: &[String]) -> Vec<Client> {
     let mut clients = Vec::new();
     for id in client_ids.iter().filter_map(|client| id(tenant, client)) {
-        clients.extend(node.directory.find(&id).map(|client| connected(me, &id.client, &client)));
+        clients.extend(node.connected_client(&id).map(|client| connected(me, &id.client, &client)));
         if node.inbox.leads_session(&id)
             && let Ok(Some(view)) = node.inbox.view(&id, 0, 0)
         {
@@ -291,7 +291,7 @@ pub(super) async fn view(
 ) -> Result<Option<ClientView>, AskError> {
     let Some(id) = id(tenant, client) else { return Ok(None) };
     let mut view = ClientView::default();
-    let here = node.directory.find(&id);
+    let here = node.connected_client(&id);
     if let Some(here) = &here {
         view.client = connected(me, &id.client, here);
         if !here.is_persistent {

@@ -50,7 +50,7 @@ pub(super) async fn live_receivers(node: &Node, tenant: &TenantId, topic: &str) 
     let mut receivers = Vec::new();
     if !sessions.is_empty() {
         let clients =
-            node.directory.iter(tenant.clone(), None).filter(|(_, client)| sessions.contains(&client.session));
+            node.connected_clients(tenant.clone(), None).filter(|(_, client)| sessions.contains(&client.session));
         for (id, client) in clients.take(RECEIVERS_MAX).collect::<Vec<_>>() {
             let subscriptions = live_subscriptions(node, tenant, &client).await;
             receivers.extend(subscriptions.into_iter().filter(|it| matches(&it.filter, &topic)).map(|it| Receiver {

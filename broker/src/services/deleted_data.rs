@@ -201,7 +201,7 @@ pub(super) fn serve(view: &Arc<View>, node: &Arc<Node>) {
 mod tests {
     use super::*;
     use crate::services::streams::StreamService;
-    use base_types::{QoS, TopicFilter};
+    use base_types::{ClientId, QoS, TopicFilter};
     use hermod_data_path::tenants::usage::Traffic;
     use hermod_data_path::testing::{Cluster, Device, clean, publish, until};
     use management::model::{EventKind, TraceSearch};
@@ -248,6 +248,18 @@ mod tests {
         apply_one(&cluster.members[0].node, r#"{"sessions":{},"generation":1}"#);
         let end = device.answer().await;
         assert!(matches!(&end, Some(Packet::Disconnect(it)) if it.reason_code == ReasonCode::NotAuthorized), "{end:?}");
+    }
+
+    #[tokio::test]
+    async fn a_later_tenant_sees_no_client_that_waits_for_its_disconnection() {
+        let cluster = Cluster::start(1).await;
+        let node = &cluster.members[0].node;
+        let id = ClientKey { tenant: TenantId::default(), client: ClientId::new("old").unwrap() };
+        let seen = || (node.connected_client(&id).is_some(), node.connected_clients(TenantId::default(), None).count());
+        let _old = cluster.connect(0, clean(Version::V5, "old")).await;
+        until("the client is listed", || seen() == (true, 1)).await;
+        node.tenants.set_generations(&Arc::new([(TenantId::default(), 1)].into()));
+        assert_eq!(seen(), (false, 0));
     }
 
     #[tokio::test]

@@ -4,10 +4,12 @@
 //! node, only while that is the present generation, and delivers nothing to a connection of another one. See
 //! `docs/decisions/deleted-tenants.md`.
 
+use super::live::Connected;
 use super::node::Node;
 use super::publish::Refused;
-use base_types::TenantId;
+use base_types::{ClientId, ClientKey, TenantId};
 use retain_store::api::{RetainError, RetainFuture};
+use std::sync::Arc;
 
 impl Node {
     /// Clears or hides this node's records of a deleted tenant, so that a later one with its name can't see them. Call
@@ -20,6 +22,21 @@ impl Node {
             tenant.meter.restart_totals();
             tenant.forget_refusals();
         }
+    }
+
+    /// Returns a connected client, unless it belongs to a deleted tenant and waits for its disconnection.
+    pub fn connected_client(&self, id: &ClientKey) -> Option<Arc<Connected>> {
+        self.directory.find(id).filter(|client| client.tenant_generation == self.tenants.generation(&id.tenant))
+    }
+
+    /// Iterates over the [connected clients](Self::connected_client) of a tenant that follow the client id `after`.
+    pub fn connected_clients(
+        &self,
+        tenant: TenantId,
+        after: Option<ClientId>,
+    ) -> impl Iterator<Item = (ClientId, Arc<Connected>)> {
+        let generation = self.tenants.generation(&tenant);
+        self.directory.iter(tenant, after).filter(move |(_, client)| client.tenant_generation == generation)
     }
 
     /// Returns whether this node's records about a tenant are those of `generation`.

@@ -105,6 +105,7 @@ impl Shard {
         let since = self.node.calendar.wall();
         let record = Arc::new(Connected {
             session: conn.me,
+            tenant_generation: conn.identity.generation(),
             user: conn.identity.user.clone(),
             address: conn.peer.addr,
             transport: conn.peer.kind,

@@ -20,6 +20,8 @@ use telemetry::Counter;
 #[derive(Debug)]
 pub struct Connected {
     pub session: SessionRef,
+    /// [Generation](crate::tenants::Tenants::generation) of the tenant in which the client has logged in.
+    pub tenant_generation: u32,
     /// Verified user name; empty for anonymous clients.
     pub user: ByteString,
     pub address: SocketAddr,
@@ -163,6 +165,7 @@ mod tests {
     fn client(slot: u32) -> Arc<Connected> {
         Arc::new(Connected {
             session: SessionRef { shard: 0, slot, generation: 1 },
+            tenant_generation: 0,
             user: ByteString::new(),
             address: ([127, 0, 0, 1], 1).into(),
             transport: TransportKind::Tcp,
