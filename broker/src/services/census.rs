@@ -12,8 +12,10 @@ use hermod_data_path::tenants::Tenant;
 use hermod_data_path::tenants::quotas::Quota;
 use hermod_data_path::tenants::usage::{Figures, Tally};
 use inbox_store::TenantUsage;
+use serde::{Deserialize, Serialize};
 use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
+use std::num::NonZeroU32;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,17 +34,49 @@ const RETAIN_RANGE: u64 = 1 << u8::BITS;
 /// Figures of some tenants on another node, as they were shared and decoded.
 struct Part {
     shared: Bytes,
-    tenants: Vec<(TenantId, Figures)>,
+    /// Each tenant with the generation for which the node has counted.
+    tenants: Vec<(TenantId, u32, Figures)>,
 }
 
-/// Name of a tenant with [`Figures::lists`], as JSON has them.
-type Shared = (String, (Vec<u64>, Vec<u64>, u64));
+/// Name of a tenant with [`Figures::lists`] and its generation, as JSON has them. Release 0.3.0 can't read a
+/// generation, and knows only generation 0, which is left out.
+#[derive(Serialize, Deserialize)]
+struct Shared(
+    String,
+    (Vec<u64>, Vec<u64>, u64),
+    #[serde(default, skip_serializing_if = "Option::is_none")] Option<NonZeroU32>,
+);
+
+impl Shared {
+    fn new(tenant: &TenantId, generation: u32, figures: &Figures) -> Self {
+        let (quotas, traffic, ranges) = figures.lists();
+        Self(tenant.as_str().to_owned(), (quotas.to_vec(), traffic.to_vec(), ranges), NonZeroU32::new(generation))
+    }
+}
+
+impl Part {
+    /// Returns the figures without those of other tenants with the same names, which a node reports if it has missed a
+    /// deletion (P13).
+    fn figures(&self, generations: &Generations) -> impl Iterator<Item = (&TenantId, &Figures)> {
+        let current =
+            self.tenants.iter().filter(move |(id, generation, _)| *generation == generation_of(generations, id));
+        current.map(|(id, _, figures)| (id, figures))
+    }
+}
+
+type Generations = HashMap<TenantId, u32>;
+
+fn generation_of(generations: &Generations, tenant: &TenantId) -> u32 {
+    generations.get(tenant).copied().unwrap_or(0)
+}
 
 struct Census {
     node: Arc<Node>,
     cluster: Option<Cluster>,
     keys: [String; PARTS],
     parts: HashMap<(NodeId, usize), Part>,
+    /// Generations of the tenants' names when the latest census began.
+    generations: Arc<Generations>,
     /// Other nodes that are being drained or stopped.
     draining: Vec<NodeRun>,
 }
@@ -53,7 +87,8 @@ pub(super) async fn run(node: Arc<Node>, cluster: Option<Cluster>, stop: Cancell
     let mut last = node.clock.now();
     let searched = Arc::clone(&node);
     let mut search = pin!(expired::run(&searched));
-    let mut census = Census { node, cluster, keys, parts: HashMap::new(), draining: Vec::new() };
+    let mut census =
+        Census { node, cluster, keys, parts: HashMap::new(), generations: Arc::default(), draining: Vec::new() };
     loop {
         let now = census.node.clock.now();
         census.take(now.duration_since(std::mem::replace(&mut last, now)));
@@ -72,10 +107,14 @@ fn part_of(tenant: &TenantId) -> usize {
     (hasher.finish() % PARTS as u64) as usize
 }
 
-fn decode(shared: &[u8]) -> Vec<(TenantId, Figures)> {
+fn decode(shared: &[u8]) -> Vec<(TenantId, u32, Figures)> {
     let lists: Vec<Shared> = serde_json::from_slice(shared).unwrap_or_default();
-    let tenant = |(name, (quotas, traffic, ranges)): Shared| {
-        Some((TenantId::new(name).ok()?, Figures::from_lists(&quotas, &traffic, ranges)))
+    let tenant = |Shared(name, (quotas, traffic, ranges), generation): Shared| {
+        Some((
+            TenantId::new(name).ok()?,
+            generation.map_or(0, NonZeroU32::get),
+            Figures::from_lists(&quotas, &traffic, ranges),
+        ))
     };
     lists.into_iter().filter_map(tenant).collect()
 }
@@ -110,6 +149,7 @@ impl Census {
     }
 
     fn take(&mut self, passed: Duration) {
+        let before = std::mem::replace(&mut self.generations, self.node.tenants.generations());
         self.count_stored();
         self.add_other_nodes();
         // Local replicas stand in for ranges without a leader.
@@ -119,7 +159,7 @@ impl Census {
         let (mut changed, mut connected, mut in_use, mut stored) = ([false; PARTS], 0, 0, 0);
         for tenant in &tenants {
             let (has_changed, all) = tenant.complete_census(passed);
-            if has_changed {
+            if has_changed || generation_of(&before, &tenant.id) != generation_of(&self.generations, &tenant.id) {
                 changed[part_of(&tenant.id)] = true;
             }
             connected += usize::from(all[Quota::Connections] > 0);
@@ -184,7 +224,7 @@ impl Census {
             {
                 let same = before.remove(&(node, index)).filter(|part| part.shared == *shared);
                 let part = same.unwrap_or_else(|| Part { shared: shared.clone(), tenants: decode(shared) });
-                for (id, figures) in &part.tenants {
+                for (id, figures) in part.figures(&self.generations) {
                     // The totals of a tenant that has left must not keep it in use.
                     let tenants = &self.node.tenants;
                     let tenant = if figures.is_in_use() { Some(tenants.find(id)) } else { tenants.known(id) };
@@ -198,16 +238,43 @@ impl Census {
     /// Shares the parts that have changed.
     fn share(&self, tenants: &[Arc<Tenant>], changed: &[bool; PARTS]) {
         let Some(cluster) = &self.cluster else { return };
-        let mut parts: [Vec<(&str, Figures)>; PARTS] = std::array::from_fn(|_| Vec::new());
+        let mut parts: [Vec<Shared>; PARTS] = std::array::from_fn(|_| Vec::new());
         for (tenant, part) in tenants.iter().map(|it| (it, part_of(&it.id))).filter(|(_, part)| changed[*part]) {
-            let own = tenant.meter.tally().own;
-            parts[part].extend((own != Figures::default()).then_some((tenant.id.as_str(), own)));
+            let (own, generation) = (tenant.meter.tally().own, generation_of(&self.generations, &tenant.id));
+            parts[part].extend((own != Figures::default()).then(|| Shared::new(&tenant.id, generation, &own)));
         }
         for ((key, part), _) in self.keys.iter().zip(&parts).zip(changed).filter(|(_, changed)| **changed) {
-            let lists: Vec<_> = part.iter().map(|(name, figures)| (name, figures.lists())).collect();
-            if let Err(error) = cluster.publish(key, serde_json::to_vec(&lists).unwrap_or_default()) {
+            if let Err(error) = cluster.publish(key, serde_json::to_vec(part).unwrap_or_default()) {
                 debug!(%error, "the other nodes don't learn what tenants use on this node, so quotas can be exceeded");
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn acme() -> TenantId {
+        TenantId::new("acme").unwrap()
+    }
+
+    fn encoded(generation: u32) -> Vec<u8> {
+        serde_json::to_vec(&[Shared::new(&acme(), generation, &Figures::default())]).unwrap()
+    }
+
+    #[test]
+    fn figures_count_only_for_the_generation_in_which_they_were_taken() {
+        let counts = |(theirs, own): (u32, u32)| {
+            let part = Part { shared: Bytes::new(), tenants: decode(&encoded(theirs)) };
+            let generations = Generations::from([(acme(), own)]);
+            part.figures(&generations).count()
+        };
+        assert_eq!([(0, 0), (0, 1), (1, 0), (1, 1), (1, 2)].map(counts), [1, 0, 0, 1, 0]);
+    }
+
+    #[test]
+    fn figures_of_generation_0_have_the_form_of_release_0_3_0() {
+        assert_eq!(encoded(0), serde_json::to_vec(&[("acme", Figures::default().lists())]).unwrap());
     }
 }

@@ -19,7 +19,7 @@ impl Node {
         self.trace.forget(tenant);
         self.queues.forget(tenant);
         if let Some(tenant) = self.tenants.known(tenant) {
-            tenant.meter.restart_totals();
+            tenant.forget_usage();
             tenant.forget_refusals();
         }
     }

@@ -229,14 +229,6 @@ impl Meter {
         ]
     }
 
-    /// Lets the totals of the next census begin at 0. The counters stay, because only their shards may change them.
-    pub(crate) fn restart_totals(&self) {
-        let mut tally = self.tally();
-        for (figure, total) in self.totals() {
-            tally.of_deleted[figure] = total;
-        }
-    }
-
     pub fn tally(&self) -> MutexGuard<'_, Tally> {
         self.tally.lock()
     }
@@ -245,6 +237,17 @@ impl Meter {
 impl Tenant {
     pub(crate) fn connections_here(&self) -> u64 {
         self.meter.connections.load(Ordering::Relaxed)
+    }
+
+    /// Discards the cluster's figures of the last census, and lets the totals of the next one begin at 0. The counters
+    /// stay, because only their shards may change them.
+    pub(crate) fn forget_usage(&self) {
+        let mut tally = self.meter.tally();
+        for (figure, total) in self.meter.totals() {
+            tally.of_deleted[figure] = total;
+        }
+        tally.all = Figures::default();
+        self.update_limits(&tally);
     }
 
     /// Returns the clients on another node at the last census.
@@ -309,6 +312,15 @@ mod tests {
             all[Quota::SessionBytes]
         };
         assert_eq!([0b11, 0b10, 0b11].map(census), [100, 107, 100]);
+    }
+
+    #[test]
+    fn the_last_census_of_a_deleted_tenant_is_forgotten_before_the_next_one() {
+        let tenant = Tenant::new(TenantId::default(), Arc::default(), 0, 1);
+        tenant.meter.tally().add_own(0, &[(Quota::TransientSubscriptions, 1)]);
+        assert!(tenant.complete_census(Duration::from_secs(1)).1.is_in_use());
+        tenant.forget_usage();
+        assert!(!tenant.meter.tally().all.is_in_use());
     }
 
     #[test]
