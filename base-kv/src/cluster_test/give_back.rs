@@ -1,10 +1,11 @@
 //! Tests a node that has recovered the ranges of several stores by mistake.
 
-use super::harness::{Cluster, Journal, command, journal, soon, with_all_votes, with_learner};
+use super::harness::{Cluster, Journal, command, journal, soon, until, with_all_votes, with_learner};
 use super::recovery::order;
-use crate::{ExecuteError, Range, RangeSpec, Role};
+use crate::{ExecuteError, Range, RangeMembers, RangeSpec, Role};
 use base_kv_api::balance::{Command, ReplicaView};
-use base_kv_api::{RangeClient, RangeId};
+use base_kv_api::{MutateError, RangeClient, RangeId};
+use bytes::Bytes;
 use std::time::Duration;
 use tokio::time::sleep;
 
@@ -146,5 +147,80 @@ async fn a_voter_without_old_replicas_archives_all_its_recovered_ones_at_once() 
         assert_eq!(journal(&range(&cluster, 3, store)), None, "{store}");
         assert!(archives.iter().any(|it| (it.range, it.successor) == (later, Some(earlier))), "{store}");
     }
+    cluster.shutdown().await;
+}
+
+/// Starts three nodes. Node 0 leads `inbox` and `dist`, and the others vote too, except that node 2 uses `inbox`
+/// without a replica if `is_remote` is set. Then cuts node 2 off, and recovers only `dist` there.
+async fn recover_only_routes(is_remote: bool) -> (Cluster, Groups) {
+    let cluster = Cluster::of(3).await;
+    for node in 0..3 {
+        cluster.node(node).register(RangeSpec::whole("dist"), Box::new(Journal)).unwrap();
+        cluster.introduce(node);
+    }
+    for (store, nodes) in [("inbox", if is_remote { vec![0, 1] } else { vec![0, 1, CUT] }), ("dist", vec![0, 1, CUT])] {
+        soon(cluster.node(0).execute(store, Command::Bootstrap { id: 0 })).await.unwrap();
+        grow(&cluster, store, &nodes).await;
+    }
+    if is_remote {
+        let view = cluster.view(0);
+        let members = RangeMembers { range: view.range, replicas: view.voters.into_iter().collect() };
+        cluster.node(CUT).use_remotely(cluster.spec, members);
+    }
+    soon(cluster.range(CUT).mutate(command(1))).await.unwrap();
+    cluster.isolate(CUT);
+    let dist = recover(&cluster, "dist").await;
+    (cluster, dist)
+}
+
+/// Returns the commands in `inbox`, after node 2 has stored command 3.
+async fn stored_after_return(cluster: &Cluster) -> Vec<u64> {
+    soon(cluster.range(CUT).ready()).await;
+    soon(cluster.range(CUT).mutate(command(3))).await.unwrap();
+    soon(cluster.range(0).linearize()).await.unwrap();
+    cluster.journal(0)
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_node_uses_no_other_range_until_it_has_undone_a_mistaken_recovery() {
+    for is_remote in [false, true] {
+        let (cluster, dist) = recover_only_routes(is_remote).await;
+        let inbox = cluster.range(CUT);
+        let waiting = inbox.mutate(command(2));
+        cluster.hub.heal();
+        let (written, read, asked) = tokio::join!(soon(waiting), inbox.linearize(), inbox.ask(Bytes::new(), true));
+        assert!(written.is_err() && read.is_err(), "{written:?}, {read:?}");
+        assert_eq!(asked, Err(MutateError::Joining));
+        assert_eq!(inbox.mutate(command(2)).await, Err(MutateError::Joining));
+        soon(range(&cluster, CUT, "dist").mutate(command(701))).await.unwrap();
+        soon(cluster.node(CUT).execute("dist", undoing(&cluster, CUT, dist))).await.unwrap();
+        assert_eq!(stored_after_return(&cluster).await, [1, 3]);
+        cluster.shutdown().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_undo_right_after_the_partition_fails_the_waiting_commands_of_all_ranges() {
+    let (cluster, dist) = recover_only_routes(false).await;
+    let waiting = cluster.range(CUT).mutate(command(2));
+    cluster.hub.heal();
+    soon(cluster.node(CUT).execute("dist", undoing(&cluster, CUT, dist))).await.unwrap();
+    assert!(soon(waiting).await.is_err());
+    assert_eq!(stored_after_return(&cluster).await, [1, 3]);
+    cluster.shutdown().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_quarantine_ends_when_the_old_group_stops_working() {
+    let (mut cluster, dist) = recover_only_routes(false).await;
+    let is_held = |cluster: &Cluster| cluster.stats(CUT).unwrap().unready.is_some_and(|why| why.contains("quarantine"));
+    cluster.hub.heal();
+    until("the quarantine begins", || is_held(&cluster)).await;
+    // `inbox` keeps its majority, and the old Raft group of `dist` does not.
+    cluster.kill(1).await;
+    until("the quarantine ends", || !is_held(&cluster)).await;
+    until("node 2 is ready", || cluster.stats(CUT).unwrap().unready.is_none()).await;
+    assert_eq!(stored_after_return(&cluster).await, [1, 3]);
+    assert_eq!(range(&cluster, CUT, "dist").id(), Some(dist.later));
     cluster.shutdown().await;
 }

@@ -92,7 +92,12 @@ impl Inner {
         let others = try_join_all(asked).await?;
         let mut mistakes: Vec<Mistake> = others.into_iter().flatten().collect();
         mistakes.push(Mistake { recovered, client, earlier });
-        Ok(self.undo(&mut slots, mistakes).await?)
+        let _undoing = self.shared.network.quarantine.undoing();
+        let undone = self.undo(&mut slots, mistakes).await;
+        // The commands for the other ranges were computed from the recovered data too.
+        self.fail_held_commands();
+        self.forget_recoveries(&self.replicas.read());
+        Ok(undone?)
     }
 
     /// Returns whether this node has archived a replica of the Raft group `range` in favor of `earlier`.

@@ -11,6 +11,7 @@ mod give_back;
 mod notes;
 mod other_lineage;
 mod own_writes;
+mod quarantine;
 mod record;
 mod recover;
 mod retire;
@@ -29,8 +30,8 @@ use crate::data_dir::{DataDir, Marks, OpenError};
 use crate::engine::{Engine, Sync};
 use crate::log_format::LogFormat;
 use crate::raft::{
-    CatchUpRate, Change, Heartbeats, LogWriter, Outgoing, Promise, RECORD, SharedNetwork, Slot, data_slot_span,
-    global_key, slot_key,
+    CatchUpRate, Change, Heartbeats, LogWriter, Outgoing, Promise, Quarantine, RECORD, SharedNetwork, Slot,
+    data_slot_span, global_key, slot_key,
 };
 use crate::random::random;
 use crate::range::{Client, Range, RangeSpec, Replica, Shared, Start};
@@ -187,7 +188,8 @@ impl Host {
         let space = Arc::new(space);
         let node = mesh.me().node;
         let (heartbeats, outgoing, catch_up) = (Heartbeats::default(), Outgoing::default(), CatchUpRate::default());
-        let network = SharedNetwork { mesh, heartbeats, outgoing, catch_up, append_deadline };
+        let quarantine = Quarantine::default();
+        let network = SharedNetwork { mesh, heartbeats, outgoing, catch_up, quarantine, append_deadline };
         let shared = Shared {
             config: Arc::new(config),
             budgets: Arc::default(),

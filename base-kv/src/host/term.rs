@@ -245,6 +245,7 @@ impl Inner {
         terms.replicas.retain(|counter, _| replicas.contains_key(counter));
         terms.replicas.insert(replica.id.counter, note);
         terms.freeze_if_outdated(replica);
+        self.shared.network.quarantine.add(replica.range);
         replicas.insert(replica.id.counter, Arc::clone(replica));
     }
 

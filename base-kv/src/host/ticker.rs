@@ -89,6 +89,7 @@ async fn run(inner: Weak<Inner>, half: Duration) {
             }
             replica.suspend_late();
         }
+        inner.check_recoveries(&replicas);
         let now = Instant::now();
         if trimmed.is_none_or(|at| now.duration_since(at) > TRIM_EVERY) {
             trimmed = Some(now);

@@ -24,6 +24,7 @@ mod network;
 mod outgoing;
 mod proposal;
 mod proposers;
+mod quarantine;
 mod state_machine;
 #[cfg(test)]
 mod suite;
@@ -57,6 +58,7 @@ pub(crate) use network::{Failed, Peers, SharedNetwork};
 pub(crate) use outgoing::{Outgoing, has_room, read_announced};
 pub(crate) use proposal::{Gathering, Origin, Proposal};
 pub(crate) use proposers::{Last, Proposers, Verdict};
+pub(crate) use quarantine::{Inquiry, Quarantine};
 pub(crate) use state_machine::StateMachine;
 
 use base_kv_api::ReplicaId;

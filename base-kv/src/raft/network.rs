@@ -4,7 +4,7 @@ use super::catch_up::{CatchUp, CatchUpRate};
 use super::heartbeats::Heartbeats;
 use super::outgoing::{Outgoing, Unsent};
 use super::wire::{self, Address, Refusal, kind};
-use super::{Fence, Host, Image, InSync, LeaderId, LogId, LogStore, Snapshot, Types, Vote};
+use super::{Fence, Host, Image, InSync, LeaderId, LogId, LogStore, Quarantine, Snapshot, Types, Vote};
 use base_kv_api::{RangeId, ReplicaId};
 use base_rpc::{CallError, CallFuture, Lane, Mesh, Service};
 use base_types::NodeId;
@@ -50,6 +50,7 @@ pub(crate) struct SharedNetwork {
     pub(crate) heartbeats: Heartbeats,
     pub(crate) outgoing: Outgoing,
     pub(crate) catch_up: CatchUpRate,
+    pub(crate) quarantine: Quarantine,
     /// Time limit for an append request, including the fsync on the other node.
     pub(crate) append_deadline: Duration,
 }
@@ -112,6 +113,27 @@ impl SharedNetwork {
         deadline: Duration,
     ) -> Result<Reader, Failed> {
         Ok(wire::read_reply(self.mesh.call(node, lane, service, body, deadline).await?)?)
+    }
+
+    /// Sends a command or a read of this node to the leader of a Raft group. The leader's node counts as unreachable
+    /// unless the [`Quarantine`] admits it.
+    pub(crate) fn call_leader(&self, range: RangeId, node: NodeId, body: Bytes, deadline: Duration) -> CallFuture {
+        if node == self.mesh.me().node || self.quarantine.admits(range, node) {
+            return self.mesh.call(node, Lane::Data, Service::RANGE, body, deadline);
+        }
+        let cause = "it has not confirmed that the recoveries on this node stand".to_owned();
+        Box::pin(std::future::ready(Err(CallError::Unreachable { to: node, cause })))
+    }
+
+    /// Like [`Self::call_leader`], but returns the content of the reply, or an error if the node refused the request.
+    pub(crate) async fn ask_leader(
+        &self,
+        range: RangeId,
+        node: NodeId,
+        body: Bytes,
+        deadline: Duration,
+    ) -> Result<Reader, Failed> {
+        Ok(wire::read_reply(self.call_leader(range, node, body, deadline).await?)?)
     }
 }
 
@@ -434,6 +456,7 @@ mod tests {
             heartbeats: Heartbeats::default(),
             outgoing: Outgoing::default(),
             catch_up: CatchUpRate::default(),
+            quarantine: Quarantine::default(),
             append_deadline: Duration::from_secs(60),
         };
         let disk: Arc<dyn Engine> = Arc::new(MemEngine::default());

@@ -11,8 +11,7 @@ use super::{RangeSpec, RangeStats};
 use crate::budget::Limit;
 use crate::raft::wire::{Address, kind};
 use crate::raft::{OutcomeReceiver, SharedCoproc};
-use base_kv_api::{MutateError, MutateFuture, OLDEST_LOG_FORMAT, RangeId, ReplicaId};
-use base_rpc::{Lane, Service};
+use base_kv_api::{MutateError, MutateFuture, OLDEST_LOG_FORMAT, RangeId};
 use base_types::Chain;
 use base_types::wire::Reader;
 use bytes::Bytes;
@@ -80,11 +79,8 @@ impl Client {
 
     /// Returns the replies of the other nodes that work in a Raft group that outlasts `recovered`.
     pub(crate) async fn ask_outlasting(&self, recovered: RangeId) -> Vec<Reader> {
-        let (network, nobody) = (&self.shared.network, ReplicaId::default());
-        let body = Address { range: recovered, from: nobody, to: nobody }.head(kind::OUTLASTS, 0).freeze();
-        let deadline = self.shared.config.stretch(READ_WAIT);
-        let ask = |node| network.ask(node, Lane::Raft, Service::REPLICA, body.clone(), deadline);
-        let asked: Vec<_> = network.mesh.others().into_iter().map(ask).collect();
+        let ask = |node| self.shared.ask_outlasts(node, recovered);
+        let asked: Vec<_> = self.shared.network.mesh.others().into_iter().map(ask).collect();
         join_all(asked).await.into_iter().flatten().collect()
     }
 
@@ -158,13 +154,41 @@ impl Client {
         self.put(None);
     }
 
+    /// Returns a number that a read compares before and after its wait, because it must fail if a quarantine has begun
+    /// in between. Returns `None` while the quarantine holds this range.
+    fn pass(&self) -> Option<u64> {
+        let range = self.place.borrow().as_ref().map(|replica| replica.range);
+        self.shared.network.quarantine.pass(range)
+    }
+
+    /// Runs a read, which fails if this node is in quarantine, or has been since the read began.
+    pub(super) async fn outside_quarantine<T, F: Future<Output = Result<T, MutateError>>>(
+        &self,
+        read: impl FnOnce() -> F,
+    ) -> Result<T, MutateError> {
+        let pass = self.pass().ok_or(MutateError::Joining)?;
+        let result = read().await;
+        if self.pass() == Some(pass) { result } else { Err(MutateError::Joining) }
+    }
+
+    /// Fails the waiting commands if the quarantine holds this range.
+    pub(crate) fn fail_if_held(&self) {
+        if self.pass().is_none() {
+            self.session.break_chains();
+            self.queue.refuse(None, &MutateError::Joining);
+            self.session.give_up(None);
+        }
+    }
+
     pub(crate) fn mutate(&self, command: &[u8], from_reserve: bool, chain: Option<&Chain>) -> MutateFuture {
         // A command to a range without a replica on this node does not need the disk of this node.
         let full_disk = if self.remote.is_active() { self.remote.full_disk() } else { self.shared.full_disk() };
         let lacks = full_disk.map(|(free, needed)| (free, if from_reserve { needed / 2 } else { needed }));
         let pushed = if let Some((free, needed)) = lacks.filter(|(free, needed)| free < needed) {
             Err(MutateError::NoSpace { free, needed })
-        } else if self.place.borrow().as_ref().is_some_and(|replica| replica.winning_lineage().is_some()) {
+        } else if self.pass().is_none()
+            || self.place.borrow().as_ref().is_some_and(|replica| replica.winning_lineage().is_some())
+        {
             Err(MutateError::Joining)
         } else if !self.shared.log_format.may_write(OLDEST_LOG_FORMAT) {
             Err(MutateError::OldNodes)
@@ -183,6 +207,9 @@ impl Client {
     pub(super) fn stats(&self) -> Option<RangeStats> {
         let mut stats = self.replica()?.stats();
         (stats.waiting_commands, stats.waiting_bytes) = self.queue.depth();
+        if stats.unready.is_none() && self.pass().is_none() {
+            stats.unready = Some("this node is in quarantine until it has undone a mistaken recovery".into());
+        }
         Some(stats)
     }
 
@@ -231,7 +258,7 @@ impl Client {
                     Phase::Following(Some((leader, node))) => {
                         let address = Address { range: replica.range, from: replica.id, to: leader };
                         let body = address.head(kind::READ, 0).freeze();
-                        let asked = self.shared.network.ask(node, Lane::Data, Service::RANGE, body, wait);
+                        let asked = self.shared.network.ask_leader(replica.range, node, body, wait);
                         tokio::select! {
                             asked = asked => asked.ok().and_then(|mut r| r.u64().ok()),
                             // The old leader may never answer.

@@ -108,7 +108,10 @@ impl RangeClient for Range {
     }
 
     async fn linearize(&self) -> Result<(), MutateError> {
-        if self.is_remote() { Err(MutateError::NoLeader) } else { self.client.linearize().await }
+        if self.is_remote() {
+            return Err(MutateError::NoLeader);
+        }
+        self.client.outside_quarantine(|| self.client.linearize()).await
     }
 
     async fn ready(&self) {

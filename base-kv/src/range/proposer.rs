@@ -8,7 +8,7 @@ use super::resend::Resend;
 use crate::raft::wire::{self, Address, Refusal, kind};
 use crate::raft::{Callback, Failed, Proposal};
 use base_kv_api::{MutateError, RangeId, ReplicaId};
-use base_rpc::{CallFuture, Lane, Service};
+use base_rpc::CallFuture;
 use base_types::NodeId;
 use bytes::BufMut;
 use futures_util::StreamExt;
@@ -157,6 +157,7 @@ impl<'a> Proposer<'a> {
                     let _ = places.changed().await;
                     return;
                 }
+                Phase::Leading if client.shared.network.quarantine.holds(Some(replica.range)) => None,
                 Phase::Leading => Some(Target::Here),
                 Phase::Following(leader) => self.hint.or(leader).map(|(leader, node)| Target::There(leader, node)),
             };
@@ -251,8 +252,7 @@ impl<'a> Proposer<'a> {
                 let mut body = address.head(kind::PROPOSE, proposal.0.len());
                 body.put_slice(&proposal.0);
                 let deadline = self.client.shared.config.deadline;
-                let mesh = &self.client.shared.network.mesh;
-                let call = mesh.call(node, Lane::Data, Service::RANGE, body.freeze(), deadline);
+                let call = self.client.shared.network.call_leader(address.range, node, body.freeze(), deadline);
                 self.calls.push(call);
             }
         }

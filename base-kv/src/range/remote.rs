@@ -7,7 +7,6 @@ use super::replica::{Phase, Replica, Shared};
 use crate::raft::wire::{self, Address, Refusal, kind};
 use crate::raft::{Failed, FullDisk};
 use base_kv_api::{Answerer, MutateError, MutateFuture, RangeId, ReplicaId};
-use base_rpc::{Lane, Service};
 use base_types::NodeId;
 use bytes::{BufMut, Bytes, BytesMut};
 use futures_util::StreamExt;
@@ -240,7 +239,7 @@ async fn ask(
     let mut body = head(shared, leader, kind::QUESTION, 1 + question.len());
     body.put_u8(u8::from(is_fresh));
     body.put_slice(question);
-    let asked = shared.network.ask(leader.node, Lane::Data, Service::RANGE, body.freeze(), wait).await;
+    let asked = shared.network.ask_leader(leader.range, leader.node, body.freeze(), wait).await;
     asked.map(|r| r.rest())
 }
 
@@ -299,7 +298,8 @@ impl Client {
                     }
                 }
             };
-            timeout(ASK_WAIT, answered).await.unwrap_or(Err(MutateError::NoLeader))
+            let in_time = || async move { timeout(ASK_WAIT, answered).await.unwrap_or(Err(MutateError::NoLeader)) };
+            client.outside_quarantine(in_time).await
         })
     }
 

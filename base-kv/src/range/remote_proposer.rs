@@ -8,7 +8,7 @@ use super::remote::{Leader, head};
 use super::resend::Resend;
 use crate::raft::wire::{self, Refusal, kind};
 use crate::raft::{ENTRIES_KEPT, Failed, Origin, OutcomeReceiver, Proposal, read_outcome};
-use base_rpc::{CallError, Lane, Service};
+use base_rpc::CallError;
 use bytes::Bytes;
 use futures_util::stream::FuturesOrdered;
 use futures_util::{FutureExt, StreamExt};
@@ -118,8 +118,7 @@ impl<'a> RemoteProposer<'a> {
         let shared = &self.client.shared;
         let mut body = head(shared, leader, kind::PROPOSE, proposal.0.len());
         proposal.put_remote(&mut body);
-        let call =
-            shared.network.mesh.call(leader.node, Lane::Data, Service::RANGE, body.freeze(), shared.config.deadline);
+        let call = shared.network.call_leader(leader.range, leader.node, body.freeze(), shared.config.deadline);
         self.answers.push_back(call.map(move |called| (leader, origin, called)).boxed());
     }
 
