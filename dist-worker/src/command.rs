@@ -33,7 +33,10 @@ pub(crate) struct Entry {
     pub(crate) route: Route,
 }
 
-const FORMAT: u8 = 1;
+pub(crate) const FORMAT: u8 = 1;
+/// Bytes that take the place of an [`Op`] in a [`Request`](crate::claims::Request).
+pub(crate) const CLAIM: u8 = 4;
+pub(crate) const GUARDED: u8 = 5;
 /// Size in bytes at which a route command is complete and the next one begins.
 const SIZE_SOFT_MAX: usize = 64 << 10;
 
@@ -93,6 +96,8 @@ pub(crate) enum Reply {
     Done = 0,
     /// The replicas could not decode the command, and changed nothing.
     NotUnderstood = 1,
+    /// The node uses a recovered session range that its earlier Raft group has claimed back. Nothing was changed.
+    Displaced = 2,
 }
 
 impl From<Reply> for Bytes {
@@ -100,6 +105,7 @@ impl From<Reply> for Bytes {
         Self::from_static(match reply {
             Reply::Done => &[Reply::Done as u8],
             Reply::NotUnderstood => &[Reply::NotUnderstood as u8],
+            Reply::Displaced => &[Reply::Displaced as u8],
         })
     }
 }

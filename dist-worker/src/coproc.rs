@@ -1,6 +1,7 @@
 //! State machine of the subscription routes: applies committed commands to the stored keys and to the in-memory index.
 
 use crate::api::{Receiver, Route};
+use crate::claims::{self, Claims, Request};
 use crate::command::{Command, Op, Reply};
 use crate::index::{Change, RouteIndex, State};
 use crate::schema::{self, KeyKind};
@@ -26,6 +27,9 @@ pub struct DistCoproc {
     lost: bool,
     /// Changes of routes that are not in the index yet. The method `applied` adds them to the index.
     changes: Vec<Change>,
+    claims: Claims,
+    /// Whether `claims` changed since it was last published to the index.
+    claims_changed: bool,
 }
 
 impl DistCoproc {
@@ -40,6 +44,8 @@ impl DistCoproc {
             runs_changed: false,
             lost: false,
             changes: Vec::new(),
+            claims: Claims::new(),
+            claims_changed: false,
         };
         (coproc, index)
     }
@@ -47,7 +53,18 @@ impl DistCoproc {
 
 impl Coproc for DistCoproc {
     fn mutate(&mut self, _: &ApplyCx, command: &Bytes, space: &mut dyn KvSpace) -> Result<Bytes, KvError> {
-        let Ok(Command { op, entries }) = Command::decode(command) else { return Ok(Reply::NotUnderstood.into()) };
+        let (groups, command) = match Request::decode(command) {
+            Ok(Request::Change(groups, command)) => (groups, command),
+            Ok(Request::Claim(group)) => {
+                self.claims_changed |= claims::store(&mut self.claims, group, space);
+                return Ok(Reply::Done.into());
+            }
+            Err(_) => return Ok(Reply::NotUnderstood.into()),
+        };
+        if let Some(refusal) = claims::refusal(&self.claims, &groups) {
+            return Ok(refusal.into());
+        }
+        let Ok(Command { op, entries }) = Command::decode(&command) else { return Ok(Reply::NotUnderstood.into()) };
         for entry in entries {
             let stored = match space.get(&entry.key)? {
                 Some(value) => Some((decode(entry.key.clone(), value.clone())?, value)),
@@ -96,6 +113,10 @@ impl Coproc for DistCoproc {
     }
 
     fn applied(&mut self) {
+        // Confirmations must lapse before the changes that follow a claim become visible.
+        if std::mem::take(&mut self.claims_changed) {
+            self.index.set_claims(&self.claims);
+        }
         let runs = std::mem::take(&mut self.runs_changed).then_some(&self.runs);
         self.index.publish(self.changes.drain(..), self.count, runs);
         if std::mem::take(&mut self.lost) {
@@ -104,7 +125,8 @@ impl Coproc for DistCoproc {
     }
 
     fn reset(&mut self, keys: &dyn KvRead) -> Result<(), KvError> {
-        self.index.resets().add();
+        self.claims = claims::load(keys)?;
+        self.index.set_claims(&self.claims);
         let mut state = State::default();
         let mut failed = None;
         self.changes.clear();

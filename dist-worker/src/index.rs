@@ -3,6 +3,7 @@
 mod routes;
 
 use crate::api::{DistListener, InboxMatch, Matches, Receiver, Route};
+use crate::claims::Claims;
 use crate::clients::Clients;
 use crate::index::routes::Routes;
 use base_types::{ClientKey, ConnectionOrder, NodeRun, TenantId, TopicFilter, TopicName};
@@ -33,12 +34,13 @@ pub struct RouteIndex {
     runs: Mutex<BTreeMap<NodeRun, usize>>,
     /// Whether this node leads the Raft group of the routes.
     leads: AtomicBool,
+    claims: Mutex<Claims>,
     listener: Listener,
     resets: Resets,
 }
 
-/// Counts how often a [`RouteIndex`] was replaced, or was about to be. The index of a new replica is empty at first, so
-/// a proof that the index is up to date holds only while the count stays the same.
+/// Counts how often a [`RouteIndex`] was replaced, was about to be, or got a new [`Claim`](crate::Claim). Routes may be
+/// missing after each, so a proof that the index is up to date holds only while the count stays the same.
 #[derive(Clone, Debug, Default)]
 pub struct Resets(Arc<AtomicU64>);
 
@@ -77,6 +79,7 @@ impl RouteIndex {
             routes: AtomicUsize::new(0),
             runs: Mutex::default(),
             leads: AtomicBool::new(false),
+            claims: Mutex::default(),
             listener: Listener::default(),
             resets: Resets::default(),
         }
@@ -133,6 +136,16 @@ impl RouteIndex {
     /// Returns the node processes that routes lead to, each with the number of its routes.
     pub(crate) fn runs(&self) -> Vec<(NodeRun, usize)> {
         self.runs.lock().unwrap_or_else(PoisonError::into_inner).iter().map(|(&run, &routes)| (run, routes)).collect()
+    }
+
+    pub(crate) fn claims(&self) -> Claims {
+        self.claims.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Publishes the claims, and then counts a reset, so that a reader of the new count also sees them.
+    pub(crate) fn set_claims(&self, claims: &Claims) {
+        self.claims.lock().unwrap_or_else(PoisonError::into_inner).clone_from(claims);
+        self.resets.add();
     }
 
     pub(crate) fn stream_routes(&self) -> Vec<Route> {

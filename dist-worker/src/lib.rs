@@ -13,6 +13,7 @@
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "a test sees the panics of its own tasks"))]
 
 pub mod api;
+mod claims;
 mod clients;
 mod command;
 mod coproc;
@@ -22,6 +23,7 @@ mod schema;
 mod testing;
 mod worker;
 
+pub use claims::{Claim, Claims};
 pub use coproc::DistCoproc;
 pub use index::{Resets, RouteIndex};
 pub use worker::DistWorker;

@@ -13,6 +13,7 @@ use std::ops::Range;
 #[repr(u8)]
 pub(crate) enum KeyKind {
     Route = 1,
+    Claim = 2,
 }
 
 impl KeyKind {

@@ -2,6 +2,7 @@
 //! receivers of a topic in the node's index.
 
 use crate::api::{DistError, DistListener, InboxLives, InboxMatch, Matches, Receiver, Route, StreamMatch};
+use crate::claims::{Claims, Request};
 use crate::command::{Command, Op, Reply};
 use crate::index::{Resets, RouteIndex};
 use crate::schema::{self, KeyKind};
@@ -9,7 +10,8 @@ use base_kv_api::{KvError, MutateError, RangeClient, RangeId, Visit};
 use base_types::{ClientKey, ConnectionOrder, Message, NodeRun, TenantId, TopicName};
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
-use std::sync::Arc;
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use stream_api::{Stream, stored_size};
 use tokio::time::{Instant, sleep_until};
@@ -20,6 +22,8 @@ use tokio::time::{Instant, sleep_until};
 pub struct DistWorker {
     range: Arc<dyn RangeClient>,
     index: Arc<RouteIndex>,
+    /// Recovered Raft groups for which this node has claimed session ranges, by the number of the range.
+    claimed: Arc<Mutex<BTreeMap<u64, RangeId>>>,
 }
 
 /// Time for which a failed change of subscription routes is repeated.
@@ -33,12 +37,14 @@ const COMMANDS_AT_ONCE: usize = 16;
 const PAGE: usize = 1024;
 /// First format version of the Raft log in which the route to a stream says which messages the stream can store.
 const ROOM_FORMAT: u32 = 5;
+/// First format version of the Raft log with claims.
+const CLAIM_FORMAT: u32 = 5;
 
 impl DistWorker {
     /// Creates the access to the Raft group `range`, whose state machine updates `index` on this node.
     #[must_use]
     pub fn new(range: Arc<dyn RangeClient>, index: Arc<RouteIndex>) -> Self {
-        Self { range, index }
+        Self { range, index, claimed: Arc::default() }
     }
 
     /// Returns the counter that tells whether the routes on this node were replaced.
@@ -56,6 +62,47 @@ impl DistWorker {
     /// Returns whether a recovery of any store is about to be undone, see [`RangeClient::is_outlasted`].
     pub async fn is_outlasted(&self, recovered: RangeId) -> bool {
         self.range.is_outlasted(recovered).await
+    }
+
+    /// Returns the claims of the session ranges. Reads only local memory.
+    #[must_use]
+    pub fn claims(&self) -> Claims {
+        self.index.claims()
+    }
+
+    /// Returns whether the Raft group of a session range has to claim it before it changes or relies on its routes.
+    #[must_use]
+    pub fn needs_claim(&self, group: RangeId) -> bool {
+        match self.claims().get(&group.id) {
+            Some(claim) => claim.group != group,
+            None => group.recovered_at().is_some() && self.range.may_write(CLAIM_FORMAT),
+        }
+    }
+
+    /// Claims a session range for the Raft group that this node uses, if that is needed. Once an earlier group claims
+    /// the range back, this node can't change the routes of sessions and streams until it leaves `group`.
+    ///
+    /// # Errors
+    /// When the Raft group of the routes refuses the change or does not answer.
+    pub async fn claim(&self, group: RangeId) -> Result<(), DistError> {
+        if self.needs_claim(group) {
+            self.propose(Request::Claim(group).encode(), true).await?;
+        }
+        self.leave_other_groups(&[group]);
+        if group.recovered_at().is_some() && self.claims().contains_key(&group.id) {
+            self.claimed().insert(group.id, group);
+        }
+        Ok(())
+    }
+
+    /// Records that this node now uses these Raft groups for their session ranges, instead of any that it has claimed
+    /// the ranges for.
+    pub fn leave_other_groups(&self, groups: &[RangeId]) {
+        self.claimed().retain(|range, claimed| groups.iter().all(|group| group.id != *range || *group == *claimed));
+    }
+
+    fn claimed(&self) -> MutexGuard<'_, BTreeMap<u64, RangeId>> {
+        self.claimed.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Sets the listener that is notified when routes to this node were removed. Only the first call has an effect.
@@ -139,26 +186,32 @@ impl DistWorker {
     }
 
     async fn commit(&self, op: Op, routes: &[Route], from_reserve: bool) -> Result<(), DistError> {
+        let is_to_nodes = routes.iter().all(|route| matches!(route.receiver, Receiver::Node(_)));
+        let groups: Vec<RangeId> = if is_to_nodes { Vec::new() } else { self.claimed().values().copied().collect() };
         let mut replies = stream::iter(Command::encode(op, routes))
-            .map(|command| self.propose(command, from_reserve))
+            .map(|command| self.propose(Request::Change(groups.clone(), command).encode(), from_reserve))
             .buffered(COMMANDS_AT_ONCE);
         while let Some(reply) = replies.next().await {
-            if *reply? != [Reply::Done as u8] {
-                return Err(DistError::Unavailable {
-                    cause: "the replicas can't decode the command; do all nodes run the same version?".to_owned(),
-                });
-            }
+            reply?;
         }
         Ok(())
     }
 
     /// Proposes a command until its outcome is known.
-    async fn propose(&self, command: Bytes, from_reserve: bool) -> Result<Bytes, DistError> {
-        patiently(|| match from_reserve {
+    async fn propose(&self, command: Bytes, from_reserve: bool) -> Result<(), DistError> {
+        let reply = patiently(|| match from_reserve {
             true => self.range.mutate_from_reserve(command.clone()),
             false => self.range.mutate(command.clone()),
         })
-        .await
+        .await?;
+        let cause = if *reply == [Reply::Done as u8] {
+            return Ok(());
+        } else if *reply == [Reply::Displaced as u8] {
+            "this node uses a session range whose recovery is being undone"
+        } else {
+            "the replicas can't decode the command; do all nodes run the same version?"
+        };
+        Err(DistError::Unavailable { cause: cause.to_owned() })
     }
 }
 

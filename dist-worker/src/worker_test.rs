@@ -14,6 +14,31 @@ fn worker() -> (DistWorker, MemRange) {
     (DistWorker::new(Arc::new(range.clone()), index), range)
 }
 
+#[tokio::test]
+async fn a_recovered_group_changes_no_routes_of_sessions_once_its_range_is_claimed_back() {
+    let (mistaken, range) = worker();
+    let quorum = DistWorker::new(Arc::new(range.clone()), Arc::clone(&mistaken.index));
+    let original = RangeId { id: 8, lineage: 1, epoch: 1 };
+    let recovered = original.recovered(WallMs(1_800_000_000_000), 0, 1);
+    let routes = || vec![inbox_route("t", "a", "device", 1)];
+    quorum.claim(original).await.unwrap();
+    assert!(quorum.claims().is_empty());
+
+    let resets = quorum.resets().count();
+    mistaken.claim(recovered).await.unwrap();
+    assert!(quorum.resets().count() > resets && quorum.needs_claim(original));
+    mistaken.add(routes()).await.unwrap();
+    quorum.claim(original).await.unwrap();
+    assert!(mistaken.remove(routes()).await.is_err());
+    assert_eq!(clients(&quorum, "a"), ["device"]);
+    mistaken.leave_other_groups(&[original]);
+    mistaken.remove(routes()).await.unwrap();
+
+    let (mut restarted, index) = DistCoproc::new(OWN);
+    range.read(&mut |keys| base_kv_api::Coproc::reset(&mut restarted, keys)).unwrap();
+    assert_eq!(index.claims()[&8], crate::Claim { group: original, turn: 1 });
+}
+
 fn clients(worker: &DistWorker, name: &str) -> Vec<String> {
     let mut found = Matches::default();
     worker.matches(&TenantId::new("t").unwrap(), &topic(name), &mut found);

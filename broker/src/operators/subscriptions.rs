@@ -87,6 +87,7 @@ async fn of_sleeper(
         let denied = "an access rule does not let this client subscribe to the filter".to_owned();
         return Err(NotChanged::Denied { denied });
     }
+    node.confirm_lineage(&id, None).await.map_err(NotChanged::failed)?;
     let tenant = node.tenants.find(&id.tenant);
     let is_new = options.is_some() && view.subscriptions.iter().all(|(old, _)| *old != filter);
     if is_new && !tenant.grant_persistent_subscription() {

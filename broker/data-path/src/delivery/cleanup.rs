@@ -24,9 +24,11 @@ pub async fn run_housekeeping(node: Arc<Node>, stop: CancellationToken) {
         }
         rounds += 1;
         // Only the node that leads the Raft group of a store cleans the store.
-        // Sessions that ended after a mistaken recovery return when it is undone.
+        // Sessions that ended after a mistaken recovery return when it is undone. A confirmation claims the recovered
+        // ranges, so that the other Raft group repairs what is removed here.
         if rounds.is_multiple_of(SWEEP_EVERY)
             && node.dist.leads()
+            && matches!(stop.run_until_cancelled(node.confirm_routes()).await, Some(Ok(())))
             && node.recoveries_stand(&node.recovered_groups()).await
         {
             let inboxes = Arc::clone(&node.inbox);

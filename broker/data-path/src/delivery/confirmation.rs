@@ -29,8 +29,10 @@
 //!
 //! After the Raft group (range) of one of these stores was recovered without its majority, routes may be missing for
 //! subscriptions of persistent sessions. So there is no confirmation until this node has added the missing routes to
-//! the sessions in all ranges that answer (`confirmation/repairs.rs`).
+//! the sessions in all ranges that answer (`confirmation/repairs.rs`). The same holds if other nodes have changed the
+//! routes for a recovery that this node has not seen (`confirmation/claims.rs`).
 
+mod claims;
 mod repairs;
 pub(crate) mod unchecked;
 
@@ -249,6 +251,8 @@ impl Confirmation {
                     if node.conditions.has(Condition::NoLease) {
                         continue;
                     }
+                    node.dist.leave_other_groups(&node.inbox.lineages());
+                    repairs.read_claims(&node);
                     if repairs.are_done(&lineages) {
                         self.confirmed_resets.fetch_max(resets, Ordering::AcqRel);
                         self.confirm(at, round_trip);
@@ -274,7 +278,9 @@ impl Confirmation {
                 // An idle node must repair the routes too, because the other nodes don't know of its recovery.
                 () = tokio::time::sleep_until(next_look) => {
                     next_look = tokio::time::Instant::now() + LOOK_EVERY;
-                    if repairs.notice(&Lineages { routes: routes.lineage(), sessions: node.inbox.lineages() }) {
+                    let now = Lineages { routes: routes.lineage(), sessions: node.inbox.lineages() };
+                    node.dist.leave_other_groups(&now.sessions);
+                    if repairs.notice(&now) || repairs.notice_claims(&node) {
                         // This also starts the requests.
                         self.is_confirmed(clock.now());
                     }
@@ -343,7 +349,7 @@ impl Node {
     ///
     /// When a recovery is undone during the operation, the quorum's route store must not get the routes of a recovered
     /// session (P1). Its return calls for a repair, so there is no new confirmation until the sessions have returned.
-    pub(crate) async fn confirm_lineage(&self, inbox: &ClientKey, lineage: Option<RangeId>) -> Result<(), InboxError> {
+    pub async fn confirm_lineage(&self, inbox: &ClientKey, lineage: Option<RangeId>) -> Result<(), InboxError> {
         let mut groups = lineage.into_iter().chain(self.inbox.lineage_of(inbox));
         let is_recovered = |group: &RangeId| group.recovered_at().is_some();
         let (recovered, routes) = (groups.find(is_recovered), self.dist.lineage());

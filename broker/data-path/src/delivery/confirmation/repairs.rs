@@ -1,5 +1,6 @@
 //! Checks the subscription routes after Raft groups (ranges) were recovered without their majority.
 
+use super::claims::{CheckedClaims, unclaimed};
 use crate::delivery::node::Node;
 use crate::delivery::routes::repair_routes;
 use base_kv_api::{RangeClient, RangeId};
@@ -40,6 +41,9 @@ pub(super) struct Repairs {
     /// Raft groups as of the last call of [`Self::notice`], checked or not.
     seen_routes: Option<RangeId>,
     seen_sessions: BTreeMap<u64, RangeId>,
+    claims: CheckedClaims,
+    /// Ranges of the sessions whose claim called for a repair in the last call of [`Self::read_claims`].
+    due: BTreeSet<u64>,
 }
 
 fn is_recovered(range: &RangeId) -> bool {
@@ -54,7 +58,7 @@ impl Repairs {
         let ranges = ranges.filter(|range| self.sessions.get(&range.id) != Some(*range));
         ranges
             .map(|range| range.id)
-            .chain(self.unchecked.iter().copied())
+            .chain(self.unchecked.union(&self.due).copied())
             .filter(|range| !self.silent.contains(range))
             .collect()
     }
@@ -79,6 +83,17 @@ impl Repairs {
             }
         }
         has_changed
+    }
+
+    /// Calls for a repair of the ranges whose claim has changed, or is missing. Call it when the routes are up to date.
+    pub(super) fn read_claims(&mut self, node: &Node) {
+        self.due = self.claims.due(node);
+        self.due.extend(unclaimed(node));
+    }
+
+    /// Returns whether the claim of a range that answers has changed.
+    pub(super) fn notice_claims(&self, node: &Node) -> bool {
+        !self.claims.due(node).is_subset(&self.silent)
     }
 
     /// Waits until a range of the sessions answers for which [`Repairs::repair`] has waited in vain. Returns
@@ -112,7 +127,7 @@ impl Repairs {
         let routes = now.routes.filter(is_recovered);
         if routes != self.routes || !node.inbox.is_spread() {
             if !node.inbox.is_spread() || matches!(timeout(ANSWER_WAIT, node.inbox.linearize()).await, Ok(Ok(()))) {
-                if is_repaired(node, None).await {
+                if self.is_repaired(node, None).await {
                     (self.routes, self.unchecked) = (routes, BTreeSet::new());
                     self.sessions = now.sessions.into_iter().map(|range| (range.id, range)).collect();
                 }
@@ -141,10 +156,28 @@ impl Repairs {
     pub(super) async fn repair_range(&mut self, node: &Node, range: u64) {
         self.silent.remove(&range);
         let id = node.inbox.lineages().into_iter().find(|id| id.id == range);
-        if is_repaired(node, Some(range)).await {
+        if self.is_repaired(node, Some(range)).await {
             self.unchecked.remove(&range);
             self.sessions.extend(id.map(|id| (range, id)));
         }
+    }
+
+    /// Claims one range or all, repairs their routes, and returns whether this has worked.
+    async fn is_repaired(&mut self, node: &Node, range: Option<u64>) -> bool {
+        let repaired = match Box::pin(self.claims.claim(node, range)).await {
+            Ok(Some(claims)) => repair_routes(node, range).await.map(|_| self.claims.check(claims)),
+            Ok(None) => return false,
+            Err(error) => Err(error),
+        };
+        match &repaired {
+            Ok(()) => node.count_unchecked(range).await,
+            Err(error) => warn!(
+                error,
+                "after the recovery of a range, this node can't check yet whether it routes messages to all \
+                 subscriptions. It tries again, and accepts no QoS 1 and QoS 2 messages until then"
+            ),
+        }
+        repaired.is_ok()
     }
 }
 
@@ -157,20 +190,6 @@ fn answer(node: &Node, range: u64) -> impl Future<Output = u64> + use<> {
         }
         range
     }
-}
-
-/// Repairs the routes, and returns whether this has worked.
-async fn is_repaired(node: &Node, range: Option<u64>) -> bool {
-    let repaired = repair_routes(node, range).await;
-    match &repaired {
-        Ok(_) => node.count_unchecked(range).await,
-        Err(error) => warn!(
-            error,
-            "after the recovery of a range, this node can't check yet whether it routes messages to all subscriptions. It \
-             tries again, and accepts no QoS 1 and QoS 2 messages until then"
-        ),
-    }
-    repaired.is_ok()
 }
 
 #[cfg(test)]
