@@ -22,6 +22,9 @@ pub(crate) enum Op {
     /// Removes routes to a node that another node has declared dead. If the node is alive after all, it is notified and
     /// adds its routes again.
     Forget = 3,
+    /// Removes routes to sessions that don't exist. A route to another session of the same client stays, even to an
+    /// earlier one, because another node may have just put it back.
+    Sweep = 6,
 }
 
 /// One route of a command, decoded and as bytes. Commands of older versions don't say which connection set a route.
@@ -74,6 +77,7 @@ impl Command {
             1 => Op::Add,
             2 => Op::Remove,
             3 => Op::Forget,
+            6 => Op::Sweep,
             other => return Err(WireError::Invalid { what: "the kind of a route command", value: u64::from(other) }),
         };
         let mut entries = Vec::new();

@@ -99,8 +99,9 @@ impl Coproc for DistCoproc {
                     self.count_in(&entry.route);
                     self.changes.push(Change::Add(entry.route));
                 }
-                (Op::Remove | Op::Forget, None) => {}
-                (Op::Remove | Op::Forget, Some((stored, _))) => {
+                (Op::Sweep, Some((stored, _))) if session(&stored) != session(&entry.route) => {}
+                (Op::Remove | Op::Forget | Op::Sweep, None) => {}
+                (Op::Remove | Op::Forget | Op::Sweep, Some((stored, _))) => {
                     space.delete(&entry.key);
                     self.count -= 1;
                     self.count_out(&entry.route);
@@ -209,6 +210,11 @@ fn seen(route: &Route) -> Option<(u64, SubscriptionOptions)> {
         Receiver::Node(_) | Receiver::Stream(_) => None,
         Receiver::Inbox { incarnation, options, .. } => Some((incarnation, options)),
     }
+}
+
+/// Returns the number of the persistent session that a route leads to.
+fn session(route: &Route) -> Option<u64> {
+    seen(route).map(|(incarnation, _)| incarnation)
 }
 
 /// Decodes a stored route. An error means that the storage is damaged, and stops the replica.

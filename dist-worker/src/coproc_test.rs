@@ -189,6 +189,19 @@ fn commands_from_before_ownerships_count_as_they_did() {
 }
 
 #[test]
+fn a_late_sweep_of_a_lost_session_keeps_the_route_to_the_one_that_survived() {
+    let mut replica = harness();
+    let (survived, lost) = (inbox_route("t", "a", "c", 1), inbox_route("t", "a", "c", 2));
+    let swept = [lost.clone().of_any_owner()];
+    apply(&mut replica, Op::Add, &[lost]);
+    apply(&mut replica, Op::Sweep, &swept);
+    apply(&mut replica, Op::Add, std::slice::from_ref(&survived));
+    apply(&mut replica, Op::Sweep, &swept);
+    assert_eq!(stored(&replica, &survived), Some(survived));
+    replica.check();
+}
+
+#[test]
 fn a_stored_route_that_cannot_be_read_stops_the_replica() {
     let mut space = base_kv_api::testing::MemSpace::default();
     space.put(&[KeyKind::Route as u8, 200], b"x");

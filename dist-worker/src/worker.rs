@@ -37,7 +37,7 @@ const COMMANDS_AT_ONCE: usize = 16;
 const PAGE: usize = 1024;
 /// First format version of the Raft log in which the route to a stream says which messages the stream can store.
 const ROOM_FORMAT: u32 = 5;
-/// First format version of the Raft log with claims.
+/// First format version of the Raft log with claims and [`Op::Sweep`].
 const CLAIM_FORMAT: u32 = 5;
 
 impl DistWorker {
@@ -182,7 +182,7 @@ impl DistWorker {
 
     /// Changes routes. They can be removed although the disk is nearly full.
     async fn change(&self, op: Op, routes: &[Route]) -> Result<(), DistError> {
-        self.commit(op, routes, matches!(op, Op::Remove)).await
+        self.commit(op, routes, matches!(op, Op::Remove | Op::Sweep)).await
     }
 
     async fn commit(&self, op: Op, routes: &[Route], from_reserve: bool) -> Result<(), DistError> {
@@ -338,7 +338,8 @@ impl DistWorker {
     /// When the replica can't be read, or the Raft group refuses a change or does not answer. Routes that were removed
     /// before the error stay removed.
     pub async fn sweep(&self, lives: &InboxLives<'_>) -> Result<u64, DistError> {
-        self.remove_where(Op::Remove, |route| match &route.receiver {
+        let op = if self.range.may_write(CLAIM_FORMAT) { Op::Sweep } else { Op::Remove };
+        self.remove_where(op, |route| match &route.receiver {
             Receiver::Node(_) | Receiver::Stream(_) => false,
             Receiver::Inbox { client, incarnation, .. } => !lives(&route.tenant, client, *incarnation),
         })
