@@ -1181,6 +1181,25 @@ async fn a_client_without_a_stored_session_connects_while_the_route_store_has_no
     );
 }
 
+#[tokio::test]
+async fn a_client_whose_will_is_just_being_discarded_reconnects_while_the_route_store_has_no_leader() {
+    let cluster = Cluster::start_distant(2, 3).await;
+    let (member, connect) = (&cluster.members[1], || with_will(clean(Version::V5, "device")));
+    let mut older = cluster.connect(1, connect()).await;
+    member.to_confirm.is_electing.store(true, Ordering::Relaxed);
+    cluster.skip(Duration::from_secs(1));
+    member.to_inboxes.doom("", Fate::Late);
+    older.send(Packet::Disconnect(mqtt_codec::Disconnect::default())).await;
+    until("the node releases the session", || member.to_inboxes.has_come()).await;
+    cluster.skip(Duration::from_millis(10));
+    let before = member.node.clock.now();
+    let release = async {
+        until("the login waits for a confirmation", || member.node.confirmation.is_wanted_since(before)).await;
+        member.to_inboxes.release().await;
+    };
+    tokio::join!(Box::pin(cluster.connect(1, connect())), release);
+}
+
 /// Users of a cluster who all have the same password hash.
 struct SameHash(Arc<parking_lot::Mutex<String>>);
 

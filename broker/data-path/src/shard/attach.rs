@@ -221,14 +221,17 @@ impl Shard {
     /// Waits until a login may go ahead unconfirmed, so that clients without a stored session can connect while only
     /// the route store has no quorum. Never returns for other logins.
     async fn until_exempt(&self, client: &Principal, id: &ClientKey) {
-        if !self.needs_confirmation(client, id) && !self.node.may_have_session(id).await {
-            // After a partition, the route store may answer later than the session store.
-            tokio::time::sleep(self.node.confirmation.timeout().min(FRESH_WAIT) / 2).await;
-            if !self.node.may_have_session(id).await {
+        // A session that only holds the will of the client's last connection may be about to end.
+        let mut was_exempt = false;
+        loop {
+            let is_exempt = !self.needs_confirmation(client, id) && !self.node.may_have_session(id).await;
+            if is_exempt && was_exempt {
                 return;
             }
+            was_exempt = is_exempt;
+            // After a partition, the route store may answer later than the session store.
+            tokio::time::sleep(self.node.confirmation.timeout().min(FRESH_WAIT) / 2).await;
         }
-        std::future::pending::<()>().await;
     }
 
     /// Confirms a login. If its session seems to belong to another user, also waits until this node knows the owner.
