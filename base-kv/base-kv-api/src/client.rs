@@ -54,6 +54,10 @@ pub enum MutateError {
         "this node stores nothing new for now: other nodes have different data for the same store, and their data may replace that of this node"
     )]
     Joining,
+    /// The command was not proposed, because this node has recovered a range by mistake, and has yet to undo that. The
+    /// caller must not send the command again, because the recovered data may have authorized it.
+    #[error("this node is in quarantine until it has undone a mistaken recovery")]
+    Quarantined,
     /// The command was proposed, but it is unknown whether it was committed: no reply came within the time limit for
     /// commands, or the replica on this node was stopped, replaced or overwritten by a snapshot before it could reply.
     #[error(

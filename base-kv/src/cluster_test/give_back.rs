@@ -182,7 +182,7 @@ async fn stored_after_return(cluster: &Cluster) -> Vec<u64> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_uses_no_other_range_until_it_has_undone_a_mistaken_recovery() {
+async fn a_node_uses_no_range_until_it_has_undone_a_mistaken_recovery() {
     for is_remote in [false, true] {
         let (cluster, dist) = recover_only_routes(is_remote).await;
         let inbox = cluster.range(CUT);
@@ -190,9 +190,9 @@ async fn a_node_uses_no_other_range_until_it_has_undone_a_mistaken_recovery() {
         cluster.hub.heal();
         let (written, read, asked) = tokio::join!(soon(waiting), inbox.linearize(), inbox.ask(Bytes::new(), true));
         assert!(written.is_err() && read.is_err(), "{written:?}, {read:?}");
-        assert_eq!(asked, Err(MutateError::Joining));
-        assert_eq!(inbox.mutate(command(2)).await, Err(MutateError::Joining));
-        soon(range(&cluster, CUT, "dist").mutate(command(701))).await.unwrap();
+        assert_eq!(asked, Err(MutateError::Quarantined));
+        assert_eq!(inbox.mutate(command(2)).await, Err(MutateError::Quarantined));
+        assert_eq!(range(&cluster, CUT, "dist").mutate(command(701)).await, Err(MutateError::Quarantined));
         soon(cluster.node(CUT).execute("dist", undoing(&cluster, CUT, dist))).await.unwrap();
         assert_eq!(stored_after_return(&cluster).await, [1, 3]);
         cluster.shutdown().await;

@@ -22,7 +22,7 @@ impl Inner {
                 let ranges: Vec<String> = outlasted.iter().map(ToString::to_string).collect();
                 tracing::warn!(
                     ranges = ranges.join(", "),
-                    "this node is in quarantine: it has recovered ranges whose old Raft groups still work, and uses no other range until these recoveries are undone. If that takes more than seconds, check its connections to the other nodes"
+                    "this node is in quarantine: it has recovered ranges whose old Raft groups still work, and serves no client until these recoveries are undone. If that takes more than seconds, check its connections to the other nodes"
                 );
                 inner.fail_held_commands();
             }
@@ -35,11 +35,11 @@ impl Inner {
         self.shared.network.quarantine.retain(is_running);
     }
 
-    /// Fails the waiting commands of all ranges that this node must not use now.
+    /// Fails the waiting commands of all ranges.
     pub(super) fn fail_held_commands(&self) {
         let clients: Vec<_> = self.clients.lock().values().cloned().collect();
         for client in clients {
-            client.fail_if_held();
+            client.fail_waiting();
         }
     }
 }

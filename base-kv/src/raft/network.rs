@@ -117,8 +117,8 @@ impl SharedNetwork {
 
     /// Sends a command or a read of this node to the leader of a Raft group. The leader's node counts as unreachable
     /// unless the [`Quarantine`] admits it.
-    pub(crate) fn call_leader(&self, range: RangeId, node: NodeId, body: Bytes, deadline: Duration) -> CallFuture {
-        if node == self.mesh.me().node || self.quarantine.admits(range, node) {
+    pub(crate) fn call_leader(&self, node: NodeId, body: Bytes, deadline: Duration) -> CallFuture {
+        if node == self.mesh.me().node || self.quarantine.admits(node) {
             return self.mesh.call(node, Lane::Data, Service::RANGE, body, deadline);
         }
         let cause = "it has not confirmed that the recoveries on this node stand".to_owned();
@@ -126,14 +126,8 @@ impl SharedNetwork {
     }
 
     /// Like [`Self::call_leader`], but returns the content of the reply, or an error if the node refused the request.
-    pub(crate) async fn ask_leader(
-        &self,
-        range: RangeId,
-        node: NodeId,
-        body: Bytes,
-        deadline: Duration,
-    ) -> Result<Reader, Failed> {
-        Ok(wire::read_reply(self.call_leader(range, node, body, deadline).await?)?)
+    pub(crate) async fn ask_leader(&self, node: NodeId, body: Bytes, deadline: Duration) -> Result<Reader, Failed> {
+        Ok(wire::read_reply(self.call_leader(node, body, deadline).await?)?)
     }
 }
 

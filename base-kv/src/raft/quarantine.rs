@@ -1,9 +1,9 @@
-//! Keeps a node that has recovered a range by mistake from using the other ranges of the cluster.
+//! Keeps a node that has recovered a range by mistake from acting on the recovered data.
 //!
 //! The data of a recovered range decides what the node asks of its other ranges, for example who may open a session. So
 //! the node sends another node no command and no read until that one has answered that the recoveries stand. The
 //! majority was unreachable during a mistaken recovery, so one answer after the recovery is enough. If any node works
-//! in an old Raft group, this node is in *quarantine* until the recovery is undone.
+//! in an old Raft group, this node is in *quarantine*: it uses no range until the recovery is undone.
 //!
 //! `host/quarantine.rs` asks the nodes.
 
@@ -17,7 +17,7 @@ use tokio::time::Instant;
 /// Time for which the answer counts that an old Raft group works. The group does not say so during an election.
 const ANSWER_HOLDS: Duration = Duration::from_secs(5);
 
-/// Decides which ranges this node may use, and on which other nodes.
+/// Decides whether this node may use its ranges, and on which other nodes.
 #[derive(Default)]
 pub(crate) struct Quarantine(RwLock<State>);
 
@@ -53,10 +53,8 @@ impl Drop for Undoing<'_> {
 }
 
 impl State {
-    fn holds(&self, range: Option<RangeId>) -> bool {
-        // What is written to an outlasted group is archived with it, so the group may serve until then.
-        let is_outlasted = || range.is_some_and(|range| self.outlasted.contains_key(&range));
-        self.is_undoing || !self.outlasted.is_empty() && !is_outlasted()
+    fn holds(&self) -> bool {
+        self.is_undoing || !self.outlasted.is_empty()
     }
 }
 
@@ -85,25 +83,25 @@ impl Quarantine {
         }
     }
 
-    /// Returns whether this node must not use a range at all. `range` is its Raft group, if that is known.
-    pub(crate) fn holds(&self, range: Option<RangeId>) -> bool {
-        self.0.read().holds(range)
+    /// Returns whether this node must not use any range.
+    pub(crate) fn holds(&self) -> bool {
+        self.0.read().holds()
     }
 
     /// Returns a number that changes whenever a quarantine or an undo begins, or `None` if [`Self::holds`] is true.
-    pub(crate) fn pass(&self, range: Option<RangeId>) -> Option<u64> {
+    pub(crate) fn pass(&self) -> Option<u64> {
         let state = self.0.read();
-        (!state.holds(range)).then_some(state.begun)
+        (!state.holds()).then_some(state.begun)
     }
 
-    /// Returns whether this node may send a command or a read for a Raft group to another node.
-    pub(crate) fn admits(&self, range: RangeId, node: NodeId) -> bool {
+    /// Returns whether this node may send a command or a read to another node.
+    pub(crate) fn admits(&self, node: NodeId) -> bool {
         {
             let state = self.0.read();
-            if state.holds(Some(range)) {
+            if state.holds() {
                 return false;
             }
-            if state.recovered.is_empty() || state.cleared.contains(&node) || state.outlasted.contains_key(&range) {
+            if state.recovered.is_empty() || state.cleared.contains(&node) {
                 return true;
             }
         }

@@ -154,30 +154,22 @@ impl Client {
         self.put(None);
     }
 
-    /// Returns a number that a read compares before and after its wait, because it must fail if a quarantine has begun
-    /// in between. Returns `None` while the quarantine holds this range.
-    fn pass(&self) -> Option<u64> {
-        let range = self.place.borrow().as_ref().map(|replica| replica.range);
-        self.shared.network.quarantine.pass(range)
-    }
-
     /// Runs a read, which fails if this node is in quarantine, or has been since the read began.
     pub(super) async fn outside_quarantine<T, F: Future<Output = Result<T, MutateError>>>(
         &self,
         read: impl FnOnce() -> F,
     ) -> Result<T, MutateError> {
-        let pass = self.pass().ok_or(MutateError::Joining)?;
+        let quarantine = &self.shared.network.quarantine;
+        let pass = quarantine.pass().ok_or(MutateError::Quarantined)?;
         let result = read().await;
-        if self.pass() == Some(pass) { result } else { Err(MutateError::Joining) }
+        if quarantine.pass() == Some(pass) { result } else { Err(MutateError::Quarantined) }
     }
 
-    /// Fails the waiting commands if the quarantine holds this range.
-    pub(crate) fn fail_if_held(&self) {
-        if self.pass().is_none() {
-            self.session.break_chains();
-            self.queue.refuse(None, &MutateError::Joining);
-            self.session.give_up(None);
-        }
+    /// Fails the waiting commands, because this node is in quarantine.
+    pub(crate) fn fail_waiting(&self) {
+        self.session.break_chains();
+        self.queue.refuse(None, &MutateError::Quarantined);
+        self.session.give_up(None);
     }
 
     pub(crate) fn mutate(&self, command: &[u8], from_reserve: bool, chain: Option<&Chain>) -> MutateFuture {
@@ -186,9 +178,9 @@ impl Client {
         let lacks = full_disk.map(|(free, needed)| (free, if from_reserve { needed / 2 } else { needed }));
         let pushed = if let Some((free, needed)) = lacks.filter(|(free, needed)| free < needed) {
             Err(MutateError::NoSpace { free, needed })
-        } else if self.pass().is_none()
-            || self.place.borrow().as_ref().is_some_and(|replica| replica.winning_lineage().is_some())
-        {
+        } else if self.shared.network.quarantine.holds() {
+            Err(MutateError::Quarantined)
+        } else if self.place.borrow().as_ref().is_some_and(|replica| replica.winning_lineage().is_some()) {
             Err(MutateError::Joining)
         } else if !self.shared.log_format.may_write(OLDEST_LOG_FORMAT) {
             Err(MutateError::OldNodes)
@@ -207,8 +199,8 @@ impl Client {
     pub(super) fn stats(&self) -> Option<RangeStats> {
         let mut stats = self.replica()?.stats();
         (stats.waiting_commands, stats.waiting_bytes) = self.queue.depth();
-        if stats.unready.is_none() && self.pass().is_none() {
-            stats.unready = Some("this node is in quarantine until it has undone a mistaken recovery".into());
+        if stats.unready.is_none() && self.shared.network.quarantine.holds() {
+            stats.unready = Some(MutateError::Quarantined.to_string());
         }
         Some(stats)
     }
@@ -258,7 +250,7 @@ impl Client {
                     Phase::Following(Some((leader, node))) => {
                         let address = Address { range: replica.range, from: replica.id, to: leader };
                         let body = address.head(kind::READ, 0).freeze();
-                        let asked = self.shared.network.ask_leader(replica.range, node, body, wait);
+                        let asked = self.shared.network.ask_leader(node, body, wait);
                         tokio::select! {
                             asked = asked => asked.ok().and_then(|mut r| r.u64().ok()),
                             // The old leader may never answer.

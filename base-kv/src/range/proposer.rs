@@ -157,7 +157,7 @@ impl<'a> Proposer<'a> {
                     let _ = places.changed().await;
                     return;
                 }
-                Phase::Leading if client.shared.network.quarantine.holds(Some(replica.range)) => None,
+                Phase::Leading if client.shared.network.quarantine.holds() => None,
                 Phase::Leading => Some(Target::Here),
                 Phase::Following(leader) => self.hint.or(leader).map(|(leader, node)| Target::There(leader, node)),
             };
@@ -252,7 +252,7 @@ impl<'a> Proposer<'a> {
                 let mut body = address.head(kind::PROPOSE, proposal.0.len());
                 body.put_slice(&proposal.0);
                 let deadline = self.client.shared.config.deadline;
-                let call = self.client.shared.network.call_leader(address.range, node, body.freeze(), deadline);
+                let call = self.client.shared.network.call_leader(node, body.freeze(), deadline);
                 self.calls.push(call);
             }
         }

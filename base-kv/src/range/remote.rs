@@ -239,7 +239,7 @@ async fn ask(
     let mut body = head(shared, leader, kind::QUESTION, 1 + question.len());
     body.put_u8(u8::from(is_fresh));
     body.put_slice(question);
-    let asked = shared.network.ask_leader(leader.range, leader.node, body.freeze(), wait).await;
+    let asked = shared.network.ask_leader(leader.node, body.freeze(), wait).await;
     asked.map(|r| r.rest())
 }
 
