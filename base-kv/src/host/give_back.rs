@@ -45,6 +45,14 @@ fn read_outlasting(mut r: Reader) -> Result<(RangeId, Option<(ReplicaId, NodeId)
     Ok((earlier, leader))
 }
 
+/// Asks the other nodes for the Raft groups that outlast `recovered`, each with its leader if that is known.
+///
+/// One member's answer is enough, as it is for a quarantine. The leader may have joined the group after the recovery.
+async fn outlasting_groups(client: &Client, recovered: RangeId) -> Vec<(RangeId, Option<(ReplicaId, NodeId)>)> {
+    let answers = client.ask_outlasting(recovered).await;
+    answers.into_iter().filter_map(|answer| read_outlasting(answer).ok()).collect()
+}
+
 fn unconfirmed(node: NodeId, earlier: RangeId, recovered: RangeId) -> ExecuteError {
     let cause = format!(
         "it does not confirm that the majority of {earlier} works now, and has worked without interruption since before the recovery, so {recovered} continues"
@@ -82,7 +90,9 @@ impl Inner {
             });
         }
         let address = Address { range: earlier, from: recovered.id, to: leader };
-        let continues = self.outlasts(&address, node, range).await? || self.is_given_up(&recovered).await;
+        let continues = self.outlasts(&address, node, range).await?
+            || outlasting_groups(&client, range).await.iter().any(|(group, _)| *group == earlier)
+            || self.is_given_up(&recovered).await;
         if !continues || !self.has_majority(&address, node).await {
             return Err(unconfirmed(node, earlier, range));
         }
@@ -112,16 +122,12 @@ impl Inner {
     async fn find_mistake(&self, recovered: Arc<Replica>) -> Result<Option<Mistake>, ExecuteError> {
         let range = recovered.range;
         let Some(client) = self.registered(recovered.store, range.id) else { return Ok(None) };
-        let answers = client.ask_outlasting(range).await;
-        let groups = answers.into_iter().filter_map(|answer| read_outlasting(answer).ok());
-        let latest = groups.max_by_key(|(earlier, leader)| (earlier.epoch, leader.is_some()));
+        let groups = outlasting_groups(&client, range).await;
+        let latest = groups.into_iter().max_by_key(|(earlier, leader)| (earlier.epoch, leader.is_some()));
         let Some((earlier, leader)) = latest else { return Ok(None) };
         let why = "has to return to its old Raft group too, which has no leader now";
         let (leader, node) = leader.ok_or(ExecuteError::Unfit { replica: recovered.id, why })?;
         let address = Address { range: earlier, from: recovered.id, to: leader };
-        if !self.outlasts(&address, node, range).await? {
-            return Ok(None);
-        }
         if !self.has_majority(&address, node).await {
             return Err(unconfirmed(node, earlier, range));
         }
