@@ -3,7 +3,7 @@
 
 use crate::condition_times::ConditionTimes;
 use crate::registry::{BalancerKind, StoreSetup};
-use crate::view::{current_epoch, leaders, sooner};
+use crate::view::{current_epoch, leaders, outlasts, sooner};
 use base_kv_api::RangeId;
 use base_kv_api::balance::{Balancer, Command, Decision, Landscape, ReplicaView};
 use base_types::NodeId;
@@ -46,11 +46,15 @@ impl BalancerKind for RedundantRangeRemoval {
 }
 
 /// Returns the leader of the Raft group from before a recovery, and its node, if that group continues instead of the
-/// recovered one.
+/// recovered one. A group that outlasts the recovery counts even if a promotion has replaced both, because this node is
+/// in quarantine as long as that group works.
 fn outlasted_by<'a>(landscape: &'a Landscape, recovered: &ReplicaView) -> Option<(NodeId, &'a ReplicaView)> {
     let goes_on = RangeId { epoch: current_epoch(landscape, recovered.range), ..recovered.range };
-    let earlier = recovered.range.succeeds(&goes_on);
-    leaders(landscape).into_iter().find(|(_, leader)| earlier && leader.range == goes_on)
+    let rank = |leader: &ReplicaView| (outlasts(landscape, leader, recovered.range), leader.range == goes_on);
+    leaders(landscape)
+        .into_iter()
+        .filter(|(_, leader)| recovered.range.succeeds(&leader.range) && rank(leader) != (false, false))
+        .max_by_key(|(_, leader)| rank(leader))
 }
 
 impl Balancer for RedundantRangeRemoval {
@@ -60,17 +64,19 @@ impl Balancer for RedundantRangeRemoval {
 
     fn balance(&mut self, now: Duration, landscape: &Landscape) -> Decision {
         let own = landscape.nodes.get(&landscape.me).map(|node| node.replicas.as_slice()).unwrap_or_default();
-        let recovered = own.iter().filter_map(|replica| {
-            let (node, leader) = outlasted_by(landscape, replica)?;
+        let mut own: Vec<_> = own.iter().filter_map(|it| Some((it, outlasted_by(landscape, it)?))).collect();
+        // A command that the host refuses must not hold up one that ends a quarantine.
+        own.sort_by_key(|(replica, (_, leader))| !outlasts(landscape, leader, replica.range));
+        let recovered = own.into_iter().map(|(replica, (node, leader))| {
             let (range, earlier) = (replica.range, leader.range);
             let command = Command::GiveBack { range, config: replica.config, earlier, leader: (leader.replica, node) };
-            let why = match leader.outlasts(range) {
+            let why = match outlasts(landscape, leader, range) {
                 true => {
                     format!("its recovery was unnecessary, because the majority of {earlier} never stopped working")
                 }
                 false => format!("{earlier} works, and most voters of {range} no longer exist"),
             };
-            Some((range, earlier, command, why))
+            (range, earlier, command, why)
         });
         let pairs: Vec<(RangeId, RangeId, Command, String)> = recovered.collect();
         self.seen.observe(now, pairs.iter().map(|(loser, winner, ..)| (*loser, *winner)));

@@ -102,7 +102,7 @@ pub(crate) fn members_of_ranges(landscape: &Landscape) -> Vec<&ReplicaView> {
 /// Returns the number (epoch) of the Raft group in which a range continues. That is the newest group on live nodes,
 /// with two exceptions. If the majority of an older group never stopped working, the recovery that created the newest
 /// group was a mistake, and the older group continues. An older group that works also continues if the newest one is
-/// abandoned.
+/// abandoned. The same exceptions then apply to that older group.
 pub(crate) fn current_epoch(landscape: &Landscape, range: RangeId) -> u64 {
     let groups =
         || replicas(landscape).filter(|(_, _, it)| (it.range.id, it.range.lineage) == (range.id, range.lineage));
@@ -110,12 +110,24 @@ pub(crate) fn current_epoch(landscape: &Landscape, range: RangeId) -> u64 {
         return range.epoch;
     }
     let newest = groups().map(|(_, node, replica)| (is_alive(node), replica.range.epoch)).max();
-    let latest = RangeId { epoch: newest.map_or(range.epoch, |(_, epoch)| epoch), ..range };
-    let lasting = leaders(landscape).into_iter().map(|(_, leader)| leader);
-    let lasting = lasting
-        .filter(|leader| latest.succeeds(&leader.range))
-        .filter(|leader| leader.outlasts(latest) || leader.working_since.is_some() && is_abandoned(landscape, latest));
-    lasting.map(|leader| leader.range.epoch).max().unwrap_or(latest.epoch)
+    let mut current = RangeId { epoch: newest.map_or(range.epoch, |(_, epoch)| epoch), ..range };
+    let leaders = leaders(landscape);
+    loop {
+        let older = leaders.iter().map(|(_, leader)| *leader).filter(|leader| current.succeeds(&leader.range));
+        let lasting = older.filter(|leader| {
+            outlasts(landscape, leader, current) || leader.working_since.is_some() && is_abandoned(landscape, current)
+        });
+        let Some(epoch) = lasting.map(|leader| leader.range.epoch).max() else { return current.epoch };
+        current.epoch = epoch;
+    }
+}
+
+/// Returns whether the Raft group of `leader` works, and has done so since before the recovery that created
+/// `recovered`. Any member may report that time, because the leader may have joined later. The hosts go by the same
+/// rule when they put a node in quarantine.
+pub(crate) fn outlasts(landscape: &Landscape, leader: &ReplicaView, recovered: RangeId) -> bool {
+    leader.working_since.is_some()
+        && replicas(landscape).any(|(_, node, it)| is_alive(node) && it.range == leader.range && it.outlasts(recovered))
 }
 
 /// Returns whether a Raft group can never have a majority again: the nodes of so many voters are alive and no longer

@@ -5,5 +5,6 @@
 mod evicted;
 mod policies;
 mod recovery;
+mod redundant;
 mod refusals;
 mod regions;
