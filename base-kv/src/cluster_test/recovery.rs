@@ -311,6 +311,41 @@ async fn give_back(cluster: &Cluster, node: usize, range: RangeId, earlier: Rang
     }
 }
 
+/// Two survivors recover the range separately. The first group then gets a leader that joined after both recoveries.
+#[tokio::test(start_paused = true)]
+async fn the_first_of_two_recoveries_continues_under_a_leader_that_joined_later() {
+    let mut cluster = Cluster::of(5).await;
+    cluster.grow_among(&[0, 1, 2]).await;
+    soon(cluster.range(1).ready()).await;
+    cluster.kill(2).await;
+    cluster.isolate(0);
+    cluster.isolate(1);
+    let mut groups = Vec::new();
+    for node in [0, 1] {
+        groups.push(recover(&cluster, node).await.after);
+        until("the recovered group works", || cluster.view(node).working_since.is_some()).await;
+        // The next step has to happen at a later time.
+        tokio::time::sleep(Duration::from_secs(1)).await;
+    }
+    let (earlier, later) = (groups[0], groups[1]);
+    cluster.hub.heal();
+    cluster.isolate(1);
+    cluster.grow_among(&[0, 3, 4]).await;
+    let leader = cluster.leader_among(&[0, 3, 4]).await;
+    if leader == 0 {
+        let to = cluster.view(3).replica;
+        cluster.execute(0, Command::TransferLeader { range: earlier, to }).await.unwrap();
+    }
+    cluster.leader_among(&[3, 4]).await;
+    cluster.hub.heal();
+    cluster.introduce(1);
+    give_back(&cluster, 1, later, earlier).await;
+    assert_eq!(archive_of(&cluster, 1, later).await.successor, Some(earlier));
+    let knows = |node| cluster.view(node).outlasts(later);
+    until("the new members know since when their group has worked", || knows(3) && knows(4)).await;
+    cluster.shutdown().await;
+}
+
 /// Three nodes are cut off and recover the range, and one of them is down while the others undo the recovery. When it
 /// returns, all other nodes have been restarted, so nobody remembers that the old majority never stopped working.
 #[tokio::test(start_paused = true)]

@@ -61,6 +61,9 @@ pub(super) struct ElectionTimer {
     informed: bool,
     /// Log entries with the latest and the committed membership, as of the last tick.
     memberships: [Option<LogId>; 2],
+    /// Whether the members have changed since this follower or learner last asked them. A new replica learns only from
+    /// their answers since when the majority has worked.
+    has_new_members: bool,
 }
 
 impl Replica {
@@ -163,6 +166,7 @@ impl Replica {
         let due = timer.inquired.is_some_and(|at| at.elapsed() >= again);
         if due {
             timer.inquired = None;
+            timer.has_new_members = false;
         }
         due
     }
@@ -205,6 +209,8 @@ impl Replica {
         };
         if std::mem::replace(&mut self.election_timer.lock().memberships, memberships) != memberships {
             self.group_changed.notify_one();
+            let is_member = self.membership().membership().get_node(&self.id).is_some();
+            self.election_timer.lock().has_new_members = is_member && state != ServerState::Leader;
         }
         if self.majority_clock.has_changed(self.working_since()) {
             self.shared.changed();
@@ -250,7 +256,9 @@ impl Replica {
             }
             _ => {}
         }
-        (fenced || !self.is_informed() || self.majority_clock.is_behind()) && self.inquires(INQUIRE_AGAIN)
+        let has_new_members = self.election_timer.lock().has_new_members;
+        (fenced || has_new_members || !self.is_informed() || self.majority_clock.is_behind())
+            && self.inquires(INQUIRE_AGAIN)
     }
 
     /// Checks whether this follower may begin its first campaign early, because the connection to the node of its
@@ -363,6 +371,7 @@ impl ElectionTimer {
             lapses: [None; LAPSES],
             informed: false,
             memberships: [None; 2],
+            has_new_members: false,
         }
     }
 
