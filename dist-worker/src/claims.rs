@@ -4,6 +4,9 @@
 //! route store. A node therefore *claims* a range for its group before it changes routes for a recovered group. The
 //! nodes of the other group see the claim, claim the range back and repair its routes. From then on, the store refuses
 //! the changes of the recovered group.
+//!
+//! Each change names the recovered groups that it relies on. If such a range has no claim yet, the store records one
+//! together with the change.
 
 use crate::command::{CLAIM, FORMAT, GUARDED, Reply};
 use crate::schema::KeyKind;

@@ -65,6 +65,11 @@ impl Coproc for DistCoproc {
             return Ok(refusal.into());
         }
         let Ok(Command { op, entries }) = Command::decode(&command) else { return Ok(Reply::NotUnderstood.into()) };
+        for group in groups {
+            if !self.claims.contains_key(&group.id) {
+                self.claims_changed |= claims::store(&mut self.claims, group, space);
+            }
+        }
         for entry in entries {
             let stored = match space.get(&entry.key)? {
                 Some(value) => Some((decode(entry.key.clone(), value.clone())?, value)),

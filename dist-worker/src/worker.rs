@@ -11,7 +11,7 @@ use base_types::{ClientKey, ConnectionOrder, Message, NodeRun, TenantId, TopicNa
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 use stream_api::{Stream, stored_size};
 use tokio::time::{Instant, sleep_until};
@@ -24,7 +24,11 @@ pub struct DistWorker {
     index: Arc<RouteIndex>,
     /// Recovered Raft groups for which this node has claimed session ranges, by the number of the range.
     claimed: Arc<Mutex<BTreeMap<u64, RangeId>>>,
+    group_of: Arc<OnceLock<Box<GroupOf>>>,
 }
+
+/// Returns the Raft group from which this node knows a persistent session.
+type GroupOf = dyn Fn(&ClientKey) -> Option<RangeId> + Send + Sync;
 
 /// Time for which a failed change of subscription routes is repeated.
 const DEADLINE: Duration = Duration::from_secs(5);
@@ -44,7 +48,7 @@ impl DistWorker {
     /// Creates the access to the Raft group `range`, whose state machine updates `index` on this node.
     #[must_use]
     pub fn new(range: Arc<dyn RangeClient>, index: Arc<RouteIndex>) -> Self {
-        Self { range, index, claimed: Arc::default() }
+        Self { range, index, claimed: Arc::default(), group_of: Arc::default() }
     }
 
     /// Returns the counter that tells whether the routes on this node were replaced.
@@ -99,6 +103,31 @@ impl DistWorker {
     /// the ranges for.
     pub fn leave_other_groups(&self, groups: &[RangeId]) {
         self.claimed().retain(|range, claimed| groups.iter().all(|group| group.id != *range || *group == *claimed));
+    }
+
+    /// Sets the function that returns the Raft group from which this node knows a persistent session. From then on, a
+    /// change of the routes to a recovered group is committed only under its claim. Only the first call has an effect.
+    pub fn follow_groups(&self, group_of: impl Fn(&ClientKey) -> Option<RangeId> + Send + Sync + 'static) {
+        self.group_of.get_or_init(|| Box::new(group_of));
+    }
+
+    /// Returns the recovered Raft groups on which a change of these routes may rely.
+    fn recovered_groups(&self, routes: &[Route]) -> Vec<RangeId> {
+        if routes.iter().all(|route| matches!(route.receiver, Receiver::Node(_))) {
+            return Vec::new();
+        }
+        let mut groups: Vec<RangeId> = self.claimed().values().copied().collect();
+        let Some(group_of) = self.group_of.get().filter(|_| self.range.may_write(CLAIM_FORMAT)) else { return groups };
+        for route in routes {
+            if let Receiver::Inbox { client, .. } = &route.receiver
+                && let Some(group) = group_of(&ClientKey { tenant: route.tenant.clone(), client: client.clone() })
+                && group.recovered_at().is_some()
+                && !groups.contains(&group)
+            {
+                groups.push(group);
+            }
+        }
+        groups
     }
 
     fn claimed(&self) -> MutexGuard<'_, BTreeMap<u64, RangeId>> {
@@ -186,8 +215,7 @@ impl DistWorker {
     }
 
     async fn commit(&self, op: Op, routes: &[Route], from_reserve: bool) -> Result<(), DistError> {
-        let is_to_nodes = routes.iter().all(|route| matches!(route.receiver, Receiver::Node(_)));
-        let groups: Vec<RangeId> = if is_to_nodes { Vec::new() } else { self.claimed().values().copied().collect() };
+        let groups = self.recovered_groups(routes);
         let mut replies = stream::iter(Command::encode(op, routes))
             .map(|command| self.propose(Request::Change(groups.clone(), command).encode(), from_reserve))
             .buffered(COMMANDS_AT_ONCE);

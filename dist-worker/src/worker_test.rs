@@ -39,6 +39,27 @@ async fn a_recovered_group_changes_no_routes_of_sessions_once_its_range_is_claim
     assert_eq!(index.claims()[&8], crate::Claim { group: original, turn: 1 });
 }
 
+#[tokio::test]
+async fn a_change_for_a_recovered_group_brings_its_claim_along() {
+    let (mistaken, range) = worker();
+    let quorum = DistWorker::new(Arc::new(range), Arc::clone(&mistaken.index));
+    let original = RangeId { id: 8, lineage: 1, epoch: 1 };
+    let recovered = original.recovered(WallMs(1_800_000_000_000), 0, 1);
+    let routes = |client| vec![inbox_route("t", "a", client, 1)];
+    mistaken.follow_groups(move |key| (key.client.as_str() == "device").then_some(recovered));
+    quorum.add(routes("device")).await.unwrap();
+
+    let resets = quorum.resets().count();
+    assert_eq!(mistaken.sweep(&|_, _, _| false).await.unwrap(), 1);
+    assert!(quorum.resets().count() > resets && quorum.needs_claim(original));
+
+    quorum.claim(original).await.unwrap();
+    quorum.add(routes("device")).await.unwrap();
+    assert!(mistaken.remove(routes("device")).await.is_err());
+    mistaken.add(routes("other")).await.unwrap();
+    assert_eq!(clients(&quorum, "a"), ["device", "other"]);
+}
+
 fn clients(worker: &DistWorker, name: &str) -> Vec<String> {
     let mut found = Matches::default();
     worker.matches(&TenantId::new("t").unwrap(), &topic(name), &mut found);

@@ -143,6 +143,10 @@ impl Node {
         let NodeParts { metrics, dist, inbox, retain, disk, shard_count, mesh, is_in_cluster, timing_factor, .. } =
             parts;
         let confirmation = Confirmation::new(clock.now(), is_in_cluster, timing_factor, dist.resets());
+        if is_in_cluster {
+            let sessions = Arc::downgrade(&inbox);
+            dist.follow_groups(move |client| sessions.upgrade()?.lineage_of(client));
+        }
         let node = Arc::new(Self {
             run: mesh.me(),
             conditions: Conditions::new(Arc::clone(&clock)),
