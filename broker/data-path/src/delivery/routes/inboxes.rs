@@ -3,6 +3,7 @@
 
 use crate::delivery::node::Node;
 use crate::delivery::routing::{Filters, Member};
+use base_kv_api::RangeId;
 use base_types::{ClientId, ClientKey, ConnectionOrder, SubscriptionFilter, SubscriptionOptions, TenantId};
 use bytes::Bytes;
 use dist_worker::api::{Receiver, Route};
@@ -159,6 +160,7 @@ async fn add_missing(node: &Node, range: Option<u64>, mut seen: Option<&mut Vec<
 /// route takes the place of the route to the older one. So such routes are removed first.
 pub async fn repair_routes(node: &Node, range: Option<u64>) -> Result<u64, String> {
     let key = |tenant: &TenantId, client: &ClientId| ClientKey { tenant: tenant.clone(), client: client.clone() };
+    let groups = groups_of(node, range);
     node.complete_streams(range).await;
     let lost = Mutex::new(BTreeSet::new());
     let find = |tenant: &TenantId, client: &ClientId, incarnation: u64| {
@@ -174,7 +176,7 @@ pub async fn repair_routes(node: &Node, range: Option<u64>) -> Result<u64, Strin
     if !lost.is_empty() {
         // A session is stored before its routes. So a session that this node still does not know after this call was
         // lost or has ended, and is not a new one.
-        linearize(node, range).await?;
+        confirm_groups(node, range, &groups).await?;
         let exists = |tenant: &TenantId, client: &ClientId, incarnation: u64| {
             let client = key(tenant, client);
             node.inbox.incarnation(&client) == Some(incarnation) || !lost.contains(&(client, incarnation))
@@ -183,12 +185,13 @@ pub async fn repair_routes(node: &Node, range: Option<u64>) -> Result<u64, Strin
     }
     let mut seen = Vec::new();
     let added = add_missing(node, range, Some(&mut seen)).await?;
-    Box::pin(correct_stale(node, range, seen)).await.map(|()| added)
+    Box::pin(correct_stale(node, range, &groups, seen)).await?;
+    confirm_groups(node, range, &groups).await.map(|()| added)
 }
 
 /// Corrects the routes whose subscription is gone or has other options, because only one of the two stores has lost a
-/// change. `seen` has the [`fingerprint`] of each subscription.
-async fn correct_stale(node: &Node, range: Option<u64>, mut seen: Vec<u64>) -> Result<(), String> {
+/// change. `seen` has the [`fingerprint`] of each subscription in the Raft groups `groups`.
+async fn correct_stale(node: &Node, range: Option<u64>, groups: &[RangeId], mut seen: Vec<u64>) -> Result<(), String> {
     seen.sort_unstable();
     let mut suspects = BTreeMap::new();
     let mut find = |route: &Route| {
@@ -203,7 +206,7 @@ async fn correct_stale(node: &Node, range: Option<u64>, mut seen: Vec<u64>) -> R
     // A correction keeps the rank of its route, so later connections win. It can overwrite a concurrent change by the
     // connection that set the route, so the next round checks it again.
     while !suspects.is_empty() {
-        linearize(node, range).await?;
+        confirm_groups(node, range, groups).await?;
         let (mut stored, mut after) = (BTreeMap::new(), None);
         loop {
             let page = subscriptions(node, range, after).await?;
@@ -231,6 +234,7 @@ async fn correct_stale(node: &Node, range: Option<u64>, mut seen: Vec<u64>) -> R
                 removed.push(route);
             }
         }
+        confirm_groups(node, range, groups).await?;
         node.dist.add(changed).await.map_err(|error| error.to_string())?;
         node.dist.remove(removed).await.map_err(|error| error.to_string())?;
     }
@@ -251,13 +255,23 @@ async fn subscriptions(node: &Node, range: Option<u64>, after: Option<Bytes>) ->
     page.map_err(|error| error.to_string())
 }
 
-/// Waits until this node knows everything that one session range, or each, has committed.
-async fn linearize(node: &Node, range: Option<u64>) -> Result<(), String> {
+/// Returns the Raft groups that this node uses for one session range, or for all.
+fn groups_of(node: &Node, range: Option<u64>) -> Vec<RangeId> {
+    let mut groups = node.inbox.lineages();
+    groups.retain(|group| range.is_none_or(|range| group.id == range));
+    groups
+}
+
+/// Waits until this node knows everything that one session range, or each, has committed. Fails unless `groups` have
+/// answered: without a replica, a node reads from another Raft group before [`groups_of`] shows it.
+async fn confirm_groups(node: &Node, range: Option<u64>, groups: &[RangeId]) -> Result<(), String> {
     let known = match range {
         Some(range) => node.inbox.linearize_range(range).await,
         None => node.inbox.linearize().await,
     };
-    known.map_err(|error| error.to_string())
+    known.map_err(|error| error.to_string())?;
+    let is_same = groups_of(node, range) == groups;
+    is_same.then_some(()).ok_or_else(|| "a session range has changed its Raft group during the check".to_owned())
 }
 
 /// Removes the subscription routes that lead to ended sessions, until `stop`. If an ended session had a shared
@@ -304,7 +318,6 @@ pub async fn run_ended(node: Arc<Node>, mut ended: mpsc::Receiver<Ended>, stop: 
 mod tests {
     use super::*;
     use crate::testing::{Cluster, persistent};
-    use base_kv_api::RangeId;
     use base_types::QoS;
     use mqtt_codec::{Packet, Version};
 
@@ -336,6 +349,28 @@ mod tests {
                 other => panic!("not refused: {other:?}"),
             }
         }
+    }
+
+    #[tokio::test]
+    async fn a_repair_removes_no_route_if_the_range_changes_its_raft_group_meanwhile() {
+        let cluster = Cluster::start(1).await;
+        let (node, sessions) = (&cluster.members[0].node, &cluster.members[0].to_inboxes);
+        let mut device = cluster.connect(0, persistent(Version::V5, "device")).await;
+        device.subscribe("a", QoS::AtLeastOnce).await;
+        let (mut inbox, incarnation, filter, options) =
+            subscriptions(node, None, None).await.unwrap().subscriptions.remove(0);
+        // Only the other Raft group has this session.
+        inbox.client = ClientId::new("elsewhere").unwrap();
+        let route = Route::to_inbox(inbox, ConnectionOrder { incarnation, number: 1 }, filter, options);
+        node.dist.add(vec![route]).await.unwrap();
+        let count = node.dist.route_count();
+        let mut repair = Box::pin(repair_routes(node, None));
+        assert!(repair.as_mut().now_or_never().is_none());
+        *sessions.id.lock() = Some(RangeId { id: 0, lineage: 1, epoch: 1 }.recovered(node.clock.wall(), 0, 1));
+        assert!(repair.await.is_err());
+        assert_eq!(node.dist.route_count(), count);
+        repair_routes(node, None).await.unwrap();
+        assert_eq!(node.dist.route_count(), count - 1);
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
