@@ -98,6 +98,8 @@ struct Losses {
     jitter: Mutex<Option<Instant>>,
     /// Time that all answers to Raft messages take.
     round_trip: Mutex<Option<Duration>>,
+    /// Node that gets no Raft messages.
+    starved: Mutex<Option<NodeId>>,
 }
 
 struct Lossy {
@@ -142,6 +144,9 @@ impl Mesh for Lossy {
         if let Some(delay) = delay.filter(|_| service == Service::RAFT) {
             let answer = self.mesh.call(to, lane, service, body, deadline);
             return Box::pin(async move { tokio::join!(answer, tokio::time::sleep(delay)).0 });
+        }
+        if service == Service::RAFT && *self.losses.starved.lock() == Some(to) {
+            return Box::pin(std::future::ready(Err(CallError::Unreachable { to, cause: "the test".to_owned() })));
         }
         let is_read = service == Service::RANGE && body.get(1) == Some(&kind::READ);
         if is_read && *self.losses.reads.lock() == Some(to) {
@@ -619,6 +624,13 @@ impl Cluster {
     /// Delays all answers to the Raft messages of a node.
     pub(super) fn set_round_trip(&self, node: usize, time: Duration) {
         *self.disks[node].losses.round_trip.lock() = Some(time);
+    }
+
+    /// Loses the Raft messages of all nodes to one node, or to none.
+    pub(super) fn starve(&self, node: Option<usize>) {
+        for disk in &self.disks {
+            *disk.losses.starved.lock() = node.map(|node| NodeId(node as u64 + 1));
+        }
     }
 
     /// Loses the questions of a node for the read index of another node.

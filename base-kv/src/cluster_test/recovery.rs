@@ -346,6 +346,30 @@ async fn the_first_of_two_recoveries_continues_under_a_leader_that_joined_later(
     cluster.shutdown().await;
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_replica_that_is_added_before_a_mistaken_recovery_is_undone_catches_up() {
+    let cluster = Cluster::of(4).await;
+    cluster.grow_among(&[0, 1, 2]).await;
+    let leader = cluster.leader_among(&[0, 1, 2]).await;
+    let (other, cut) = ((leader + 1) % 3, (leader + 2) % 3);
+    soon(cluster.range(cut).ready()).await;
+    send(&cluster, leader, 0..5).await;
+    cluster.isolate(cut);
+    let earlier = cluster.view(cut).range;
+    let later = recover(&cluster, cut).await.after;
+    cluster.hub.heal();
+    (0..4).for_each(|node| cluster.introduce(node));
+    cluster.starve(Some(3));
+    cluster.lead(&[leader, other], with_learner(3)).await;
+    // The new replica asks all nodes about recoveries before it knows the members.
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    assert!(cluster.view(3).voters.is_empty());
+    give_back(&cluster, cut, later, earlier).await;
+    cluster.starve(None);
+    until("the new replica has the data", || journal(cluster.range(3)) == Some(cluster.journal(leader))).await;
+    cluster.shutdown().await;
+}
+
 /// Three nodes are cut off and recover the range, and one of them is down while the others undo the recovery. When it
 /// returns, all other nodes have been restarted, so nobody remembers that the old majority never stopped working.
 #[tokio::test(start_paused = true)]

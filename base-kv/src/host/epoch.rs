@@ -67,6 +67,8 @@ impl MemberAnswer {
 /// Request for the field `would_know` of a [`MemberAnswer`]. Older releases ignore it, and their answers lack the
 /// field.
 const ASK_WHETHER_IT_WOULD_KNOW: u8 = 1;
+/// Request of a new replica, which knows no members yet, for the state of any replica of its Raft group.
+const ASK_ANY_MEMBER: u8 = 2;
 
 fn read_member_answer(mut r: Reader) -> Result<(Standing, Option<LogId>, bool), WireError> {
     let (standing, last) = (read_standing(&mut r)?, raft::read_log_id(&mut r)?);
@@ -121,13 +123,17 @@ pub(super) async fn ask_members(
 }
 
 /// Asks the nodes without a member of a replica's range whether they have the range in another Raft group, if the
-/// replica has not met a working majority since its start. They answer like learners.
+/// replica has not met a working majority since its start. They answer like learners. A new replica also gets the
+/// answers of the members in this way.
 async fn ask_other_nodes(network: &SharedNetwork, replica: &Replica, term: Term) -> Vec<MemberAnswer> {
     let membership = replica.membership();
     let mut others = if replica.majority_clock.missed().is_none() { network.mesh.others() } else { Vec::new() };
     others.retain(|node| membership.membership().nodes().all(|(_, host)| host.0 != *node));
     let nobody = ReplicaId::default();
-    let body = Address { range: replica.range, from: replica.id, to: nobody }.head(kind::STANDING, 0);
+    let mut body = Address { range: replica.range, from: replica.id, to: nobody }.head(kind::STANDING, 1);
+    if membership.log_id().is_none() {
+        body.put_u8(ASK_ANY_MEMBER);
+    }
     let body = wire::in_term(term, body);
     let ask = async |node| {
         let asked = network.ask(node, Lane::Raft, Service::REPLICA, body.clone(), replica.stretch(ANSWER_DEADLINE));
@@ -257,6 +263,7 @@ impl Inner {
         base_task::critical("inquiry about recoveries").spawn(async move {
             // Read the promise before asking, because the answers refer to the promise that was given by then.
             let (promise, asked) = (replica.fence.promise(), Instant::now());
+            let is_new = replica.membership().log_id().is_none();
             let (network, term) = (&inner.shared.network, inner.term_of(&replica));
             let answers = tokio::join!(ask_members(network, &replica, None), ask_other_nodes(network, &replica, term));
             let answers = [answers.0, answers.1].concat();
@@ -274,7 +281,12 @@ impl Inner {
             let deserted = is_deserted(&replica, &answers);
             #[cfg(feature = "sim")]
             let deserted = deserted && !crate::sim::has(crate::sim::Fault::IgnoreSuspensions);
-            let verdict = conclude(replica.range, promise, own, &answers, deserted, majority > timeout);
+            // A new replica can't judge a recovery. If it left a working group, it would never learn the members.
+            let verdict = if is_new && answers.iter().any(|it| it.standing().is_some_and(|there| there.working)) {
+                EpochVerdict::GoesOn
+            } else {
+                conclude(replica.range, promise, own, &answers, deserted, majority > timeout)
+            };
             let waits = verdict == EpochVerdict::Unclear && promise.is_none() && answers_enough && timeout > GRACE;
             let missing = answers.iter().filter(|answer| waits && answer.member.votes && is_missing(answer));
             replica.wait_for(missing.map(|answer| answer.member.node).collect());
@@ -381,9 +393,12 @@ impl Inner {
 
     /// Answers a member of a range that asks for the state of this node's replica.
     pub(super) fn answer_standing(&self, address: &Address, mut r: Reader) -> Result<BytesMut, Refusal> {
-        let replica = self.member(address)?;
+        let request = r.u8().ok();
+        let any_member = || self.replicas.read().values().find(|it| it.range == address.range).cloned();
+        let found = if request == Some(ASK_ANY_MEMBER) { any_member() } else { None };
+        let replica = found.map_or_else(|| self.member(address), Ok)?;
         let mut done = self.tell_standing(&replica);
-        if r.u8() == Ok(ASK_WHETHER_IT_WOULD_KNOW) {
+        if request == Some(ASK_WHETHER_IT_WOULD_KNOW) {
             done.put_u8(u8::from(self.would_know(&replica)));
         }
         Ok(done)
