@@ -102,7 +102,9 @@ impl DistWorker {
     /// Records that this node now uses these Raft groups for their session ranges, instead of any that it has claimed
     /// the ranges for.
     pub fn leave_other_groups(&self, groups: &[RangeId]) {
-        self.claimed().retain(|range, claimed| groups.iter().all(|group| group.id != *range || *group == *claimed));
+        // Range 0 has all sessions, so it shares some with each of the other ranges.
+        let overlap = |one: u64, other: u64| one == other || one == 0 || other == 0;
+        self.claimed().retain(|range, claimed| groups.iter().all(|it| !overlap(it.id, *range) || *it == *claimed));
     }
 
     /// Sets the function that returns the Raft group from which this node knows a persistent session. From then on, a

@@ -40,6 +40,18 @@ async fn a_recovered_group_changes_no_routes_of_sessions_once_its_range_is_claim
 }
 
 #[tokio::test]
+async fn a_node_that_moves_from_a_recovered_range_to_eight_ranges_can_change_routes() {
+    let (mistaken, range) = worker();
+    let quorum = DistWorker::new(Arc::new(range), Arc::clone(&mistaken.index));
+    let original = RangeId { id: 0, lineage: 1, epoch: 1 };
+    mistaken.claim(original.recovered(WallMs(1_800_000_000_000), 0, 1)).await.unwrap();
+    quorum.claim(original).await.unwrap();
+    mistaken.leave_other_groups(&[RangeId { id: 8, ..original }]);
+    mistaken.add(vec![inbox_route("t", "a", "device", 1)]).await.unwrap();
+    assert_eq!(clients(&quorum, "a"), ["device"]);
+}
+
+#[tokio::test]
 async fn a_change_for_a_recovered_group_brings_its_claim_along() {
     let (mistaken, range) = worker();
     let quorum = DistWorker::new(Arc::new(range), Arc::clone(&mistaken.index));
