@@ -39,6 +39,8 @@ pub struct HostStats {
     pub disk_full: bool,
     /// Whether the disk has taken more than two seconds to write within the last ten seconds.
     pub slow_disk: bool,
+    /// Whether this node uses no range until it has undone a mistaken recovery.
+    pub in_quarantine: bool,
     /// Approximate memory that the storage engines use, in bytes.
     pub memory_bytes: u64,
     /// Approximate size of the data that is not in table files yet, in bytes.

@@ -213,9 +213,11 @@ async fn an_undo_right_after_the_partition_fails_the_waiting_commands_of_all_ran
 #[tokio::test(start_paused = true)]
 async fn a_quarantine_ends_when_the_old_group_stops_working() {
     let (mut cluster, dist) = recover_only_routes(false).await;
-    let is_held = |cluster: &Cluster| cluster.stats(CUT).unwrap().unready.is_some_and(|why| why.contains("quarantine"));
+    let is_held = |cluster: &Cluster| cluster.node(CUT).stats().in_quarantine;
+    assert!(!is_held(&cluster));
     cluster.hub.heal();
     until("the quarantine begins", || is_held(&cluster)).await;
+    assert!(cluster.stats(CUT).unwrap().unready.is_some());
     // `inbox` keeps its majority, and the old Raft group of `dist` does not.
     cluster.kill(1).await;
     until("the quarantine ends", || !is_held(&cluster)).await;

@@ -354,6 +354,7 @@ impl Host {
             bytes: totals.bytes.load(Ordering::Relaxed),
             disk_full: shared.space.full(shared.clock.now()),
             slow_disk: self.inner.slow_disk.load(Ordering::Relaxed),
+            in_quarantine: shared.network.quarantine.holds(),
             free_bytes: shared.space.free(),
             memory_bytes: shared.log.memory() + shared.data.memory(),
             unflushed_bytes: shared.data.unflushed(),

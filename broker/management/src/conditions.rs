@@ -232,6 +232,10 @@ conditions! {
         .blocks(&[Ready])
         .remedy("Raise maxConnections and the limit of open files, or add a node")
         .alert("HermodNotReady");
+    Quarantine "quarantine" =>
+        row("quarantine", Critical, Node, "this node serves no client until it has undone a mistaken recovery")
+        .blocks(&[Ready])
+        .remedy("If that takes more than a few seconds, check the node's connections to the other nodes");
     StoreUnready "store_unready" => row("store", Warning, Local, "this node can't use a store")
         .blocks(&[Ready])
         .alert("HermodNotReady");

@@ -193,6 +193,9 @@ impl Ready {
                 stats.free_bytes
             )));
         }
+        if stats.in_quarantine {
+            alarms.push(Condition::Quarantine.alarm());
+        }
         // If the disks of all nodes are slow, the leaders stay ready, so that clients find a node.
         let leads = stats.ranges.iter().any(|range| range.role == Role::Leader);
         if stats.slow_disk && self.status.is_some() && !leads {
