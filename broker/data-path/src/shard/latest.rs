@@ -342,6 +342,7 @@ impl Shard {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::records::counters;
     use crate::testing::{Cluster, Device, Fate, clean, persistent, publish, until};
     use base_types::{ClientId, ConnectionOrder, TenantId};
     use mqtt_codec::{Packet, Publish, Version};
@@ -475,6 +476,19 @@ mod tests {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn an_old_retained_message_is_not_queued_for_a_client_that_leaves_while_a_new_one_is_stored() {
         waits_for_the_node_of_the_publisher(true).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_correction_for_a_client_that_has_left_counts_as_dropped_if_a_node_never_finishes_storing() {
+        let cluster = Cluster::start(2).await;
+        let mut subscriber = subscriber(&cluster, "newest").await;
+        let node = &cluster.members[0].node;
+        let _unstored = node.other_nodes.begin_retaining(node.clock.now());
+        queue(&cluster, "older").await;
+        assert_eq!(subscriber.payload().await, "older");
+        subscriber.send(Packet::Disconnect(Default::default())).await;
+        subscriber.closed().await;
+        until("the correction is counted", || node.metrics.node().dropped.get(counters::UNAVAILABLE) == 1).await;
     }
 
     fn retained(topic: &'static str, payload: &'static str) -> Publish {

@@ -2,14 +2,18 @@
 //! corrections are queued for their next connection.
 
 use super::SILENT;
+use crate::records::counters;
 use crate::shard::connection::Conn;
 use crate::shard::{SHARD, Shard};
-use base_types::{ClientKey, TopicName};
+use base_rpc::LogLimit;
+use base_types::{ClientKey, TenantId, TopicName};
 use foldhash::HashMap;
 use futures_util::future::join_all;
 use inbox_api::{Insert, SessionVersion};
 use std::rc::Rc;
+use std::sync::LazyLock;
 use std::time::{Duration, Instant};
+use tracing::warn;
 
 /// Limits for the search of the unread messages, which delays the release of the session.
 const SEARCH_MAX: Duration = Duration::from_millis(250);
@@ -17,6 +21,9 @@ const PAGE_ENTRIES: usize = 1024;
 const PAGE_BYTES: usize = 256 * 1024;
 /// Limit for the wait until all nodes have stored their retained messages.
 const STORING_MAX: Duration = Duration::from_secs(30);
+
+/// Limits the warnings about corrections that were given up, because an outage affects many clients at once.
+static GIVEN_UP: LazyLock<LogLimit<TenantId>> = LazyLock::new(LogLimit::default);
 
 /// Topics whose retained message differed from the last one that a client got before it left.
 pub(in crate::shard) struct Differences {
@@ -59,7 +66,8 @@ impl Shard {
         false
     }
 
-    /// Queues the retained messages that are still the same a second after their store has caught up.
+    /// Queues the retained messages that are still the same a second after their store has caught up. Drops them if it
+    /// does not catch up in time, because they may be older than the client's last messages.
     async fn correct_lasting(self: Rc<Self>, differences: Box<Differences>) {
         let Differences { owner: (id, _), sent_at, corrections, .. } = *differences;
         let stored = async {
@@ -67,14 +75,36 @@ impl Shard {
                 tokio::time::sleep(SILENT / 8).await;
             }
         };
-        if tokio::time::timeout(STORING_MAX, stored).await.is_err() || self.node.retain.fresh().await.is_err() {
-            return;
-        }
-        tokio::time::sleep(SILENT).await;
         let is_lasting = |Insert { message, .. }: &Insert| {
             let retained = self.retained_message(&id, &message.topic);
             retained.is_ok_and(|now| now.map(|now| now.payload.clone()).unwrap_or_default() == message.payload)
         };
-        join_all(corrections.into_values().filter(is_lasting).map(|insert| self.node.inbox.insert(insert))).await;
+        let lasting = corrections.into_values().filter(is_lasting);
+        if tokio::time::timeout(STORING_MAX, stored).await.is_err() {
+            return self.report_given_up(&id, lasting.count(), "a node takes too long to store its retained messages");
+        }
+        if self.node.retain.fresh().await.is_err() {
+            return self.report_given_up(&id, lasting.count(), "the retained message store is unavailable");
+        }
+        tokio::time::sleep(SILENT).await;
+        let queued = join_all(lasting.map(|insert| self.node.inbox.insert(insert))).await;
+        let failed = queued.iter().filter(|result| result.is_err()).count();
+        self.report_given_up(&id, failed, "the session store has not confirmed the write");
+    }
+
+    /// Counts and logs corrections that a client may need, but does not get.
+    fn report_given_up(&self, id: &ClientKey, topics: usize, why: &str) {
+        if topics == 0 {
+            return;
+        }
+        let cause = counters::UNAVAILABLE;
+        self.count_dropped(cause, topics as u64);
+        if GIVEN_UP.is_due(id.tenant.clone(), tokio::time::Instant::now()) {
+            warn!(
+                client = %id.client, topics, cause,
+                "dropped retained messages for a client that has disconnected, because {why}: its last message on \
+                 their topics may not be the newest one"
+            );
+        }
     }
 }
