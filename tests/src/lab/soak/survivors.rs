@@ -189,6 +189,15 @@ pub(super) fn publish(client: &mut Client, topic: &str, payload: &str) -> io::Re
     }
 }
 
+/// Returns `None` if the broker has refused a client or closed its connection. Any other error remains one.
+pub(super) fn unless_refused<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    use io::ErrorKind::{BrokenPipe, ConnectionRefused, ConnectionReset, PermissionDenied, UnexpectedEof};
+    result.map(Some).or_else(|error| match error.kind() {
+        BrokenPipe | ConnectionRefused | ConnectionReset | PermissionDenied | UnexpectedEof => Ok(None),
+        _ => Err(error),
+    })
+}
+
 /// Returns the members in random order, but leaders last. A node that was declared dead soon disconnects its clients,
 /// so a cut leaves no time for an election.
 pub(super) fn followers_first(site: &mut Site<'_>) -> Vec<usize> {

@@ -5,7 +5,7 @@ use super::accounting::SETTLES;
 use super::disasters::recover_cut_off;
 use super::site::{Site, TIMEOUT};
 use super::streams::until_replicated;
-use super::survivors::{device, end_sessions, resume};
+use super::survivors::{device, end_sessions, resume, unless_refused};
 use crate::lab::findings::Breach;
 use crate::wire::{self, Connect, Incoming, Level, Will};
 use crate::{Client, wait_until};
@@ -61,11 +61,13 @@ pub(super) fn change_at_recovered_node(site: &mut Site<'_>, change: Change) -> i
         recover_cut_off(site, node, if change == Change::AddRoutes { &["--store", "dist"] } else { &[] })?;
         let (other, ids, topic) = (site.draw_working()?, ids.clone(), topic.clone());
         let (recovered, quorum) = (site.cluster.mqtt(node), site.cluster.mqtt(other));
-        let (visitors, connected) = site.retry(move |_, _| match change {
-            Change::Subscribe => Ok((start_clean(recovered, &ids), Vec::new())),
-            Change::Unsubscribe | Change::AddRoutes => Ok((ids, Vec::new())),
-            Change::LeaveWills => leave_wills(recovered, quorum, &ids, &topic).map(|clients| (Vec::new(), clients)),
-        })?;
+        let (visitors, connected) = match change {
+            Change::Subscribe => {
+                (site.beside_clients(TIMEOUT, move || start_clean(recovered, &ids, Duration::ZERO))??, Vec::new())
+            }
+            Change::Unsubscribe | Change::AddRoutes => (ids, Vec::new()),
+            Change::LeaveWills => (Vec::new(), leave_wills(site, recovered, quorum, ids, topic)?),
+        };
         site.victim().ok_or_else(|| io::Error::other("the cut has ended before the devices were ready"))?;
         Ok((recovered, quorum, visitors, connected))
     })?;
@@ -73,13 +75,12 @@ pub(super) fn change_at_recovered_node(site: &mut Site<'_>, change: Change) -> i
     let (numbers, to) = ((0..DEVICES / 2).map(|number| number.to_string()).collect::<Vec<_>>(), topic.clone());
     let publisher = thread::spawn(move || staggered(&numbers, 2 * GAP, |number, _| publish(quorum, &to, number)));
     let filter = topic.clone();
-    let visit = move |id: &str, _: u32| match change {
-        Change::Unsubscribe => Client::connect(recovered, &device(id))?.unsubscribe(&filter),
-        _ => resume(recovered, id, &filter).map(drop),
+    let act = move |id: &str, _: u32| match change {
+        Change::Unsubscribe => unsubscribe(recovered, id, &filter),
+        _ => accepted("a SUBSCRIBE", visit(recovered, id)?.subscribe(&filter, 1)?),
     };
-    let served = site.beside_clients(TIMEOUT, move || names(staggered(&visitors, GAP, visit)))?;
-    let published = site.beside_clients(TIMEOUT, move || publisher.join().ok())?;
-    let published = names(published.ok_or_else(|| io::Error::other("a publisher has panicked"))?);
+    let served = names(site.beside_clients(TIMEOUT, move || staggered(&visitors, GAP, act))??);
+    let published = names(site.beside_clients(TIMEOUT, move || joined(publisher.join()))??);
     site.note(format!("  the recovered node serves {} devices after the cut", served.len()));
     site.until_healthy()?;
 
@@ -95,12 +96,13 @@ pub(super) fn change_at_recovered_node(site: &mut Site<'_>, change: Change) -> i
     end_sessions(site, ids)
 }
 
-/// Calls `work` with each name and its position on a thread of its own, `gap` apart. Returns the successes.
+/// Calls `work` with each name and its position on a thread of its own, `gap` apart. Returns the results of
+/// those that the broker has not refused. Fails after any other error.
 fn staggered<T: Send>(
     names: &[String],
     gap: Duration,
     work: impl Fn(&str, u32) -> io::Result<T> + Sync,
-) -> Vec<(String, T)> {
+) -> io::Result<Vec<(String, T)>> {
     let work = &work;
     thread::scope(|scope| {
         let mut threads = Vec::new();
@@ -108,8 +110,33 @@ fn staggered<T: Send>(
             threads.push(scope.spawn(move || work(name, position).map(|result| (name.clone(), result))));
             thread::sleep(gap);
         }
-        threads.into_iter().filter_map(|thread| thread.join().ok()?.ok()).collect()
+        threads.into_iter().filter_map(|thread| unless_refused(joined(thread.join())).transpose()).collect()
     })
+}
+
+fn joined<T>(result: thread::Result<io::Result<T>>) -> io::Result<T> {
+    result.map_err(|_| io::Error::other("a client has panicked"))?
+}
+
+/// Checks the reason code of an acknowledgement. A node that can't use a range refuses with 0x80.
+fn accepted(request: &str, code: u8) -> io::Result<()> {
+    let kind = match code {
+        ..0x80 => return Ok(()),
+        0x80 => io::ErrorKind::PermissionDenied,
+        _ => io::ErrorKind::Other,
+    };
+    Err(io::Error::new(kind, format!("{request} got the code {code:#x}")))
+}
+
+/// Connects a device that leaves its messages queued.
+fn visit(mqtt: SocketAddr, id: &str) -> io::Result<Client> {
+    let mut client = Client::connect(mqtt, &device(id))?;
+    client.leave_messages_queued();
+    Ok(client)
+}
+
+fn unsubscribe(mqtt: SocketAddr, id: &str, topic: &str) -> io::Result<()> {
+    was_subscribed(&mut visit(mqtt, id)?, topic).map(drop)
 }
 
 fn names(successes: Vec<(String, ())>) -> Vec<String> {
@@ -117,41 +144,46 @@ fn names(successes: Vec<(String, ())>) -> Vec<String> {
 }
 
 /// Gives devices new sessions, and returns those that got one. A recovered node may lack some session ranges.
-fn start_clean(mqtt: SocketAddr, ids: &[String]) -> Vec<String> {
+fn start_clean(mqtt: SocketAddr, ids: &[String], gap: Duration) -> io::Result<Vec<String>> {
     let start = |id: &str, _: u32| Client::connect(mqtt, &Connect { clean: true, ..device(id) })?.disconnect();
-    names(staggered(ids, Duration::ZERO, start))
+    staggered(ids, gap, start).map(names)
 }
 
 /// Moves devices to the quorum, and returns their new connections. The wills of the old ones become due [`GAP`] apart.
-fn leave_wills(from: SocketAddr, to: SocketAddr, ids: &[String], topic: &str) -> io::Result<Vec<Client>> {
-    let old = staggered(ids, Duration::ZERO, |id, position| {
-        let will = Some(Will { topic, payload: WILL, delay: 1 + position % SECONDS });
+fn leave_wills(
+    site: &mut Site<'_>,
+    from: SocketAddr,
+    to: SocketAddr,
+    ids: Vec<String>,
+    topic: String,
+) -> io::Result<Vec<Client>> {
+    let (all, will_topic) = (ids.clone(), topic.clone());
+    let connect = move |id: &str, position: u32| {
+        let will = Some(Will { topic: &will_topic, payload: WILL, delay: 1 + position % SECONDS });
         Client::connect(from, &Connect { will, ..device(id) })
-    });
-    let new = ids.iter().map(|id| resume(to, id, topic)).collect();
-    for connection in old {
-        drop(connection);
-        thread::sleep(GAP / SECONDS);
-    }
-    new
+    };
+    let old = site.beside_clients(TIMEOUT, move || staggered(&all, Duration::ZERO, connect))??;
+    let new: Vec<Client> = site.retry(move |_, _| ids.iter().map(|id| resume(to, id, &topic)).collect())?;
+    site.beside_clients(TIMEOUT, move || {
+        for connection in old {
+            drop(connection);
+            thread::sleep(GAP / SECONDS);
+        }
+        new
+    })
 }
 
 /// Publishes a QoS 1 message, which need not have a subscriber.
 fn publish(mqtt: SocketAddr, topic: &str, payload: &str) -> io::Result<()> {
     let id = format!("{topic}-publisher-{payload}");
-    match Client::connect(mqtt, &Connect::clean(Level::V5, &id))?.publish(topic, payload, 1, false)? {
-        code @ 0x80.. => Err(io::Error::other(format!("a message to {topic} got the code {code:#x}"))),
-        _ => Ok(()),
-    }
+    accepted("a PUBLISH", Client::connect(mqtt, &Connect::clean(Level::V5, &id))?.publish(topic, payload, 1, false)?)
 }
 
 /// Reads the queues of the devices, and returns the violations. A device without its subscription is owed nothing.
 fn inspect(mqtt: SocketAddr, ids: &[String], topic: &str, owed: &[String]) -> io::Result<Vec<(Breach, String)>> {
     let mut devices = Vec::new();
     for id in ids {
-        let mut client = Client::connect(mqtt, &device(id))?;
-        client.leave_messages_queued();
-        devices.push((id, client, BTreeSet::new()));
+        devices.push((id, visit(mqtt, id)?, BTreeSet::new()));
     }
     let missing = |received: &BTreeSet<String>| owed.iter().filter(|payload| !received.contains(*payload)).count();
     let complete = wait_until("each device has its messages", SETTLES, || {
@@ -179,9 +211,9 @@ fn was_subscribed(client: &mut Client, topic: &str) -> io::Result<bool> {
     let mut packet = Vec::new();
     wire::unsubscribe(&mut packet, Level::V5, 1, topic);
     client.send(&packet)?;
-    client.wait("an UNSUBACK", |incoming| match incoming {
-        Incoming::UnsubAck(_, [code @ (0 | 0x11)]) => Some(Ok(*code == 0)),
-        Incoming::UnsubAck(..) => Some(Err(io::Error::other("an UNSUBSCRIBE is refused"))),
+    let code = client.wait("an UNSUBACK", |incoming| match incoming {
+        Incoming::UnsubAck(_, [code]) => Some(*code),
         _ => None,
-    })?
+    })?;
+    accepted("an UNSUBSCRIBE", code).map(|()| code == 0)
 }
