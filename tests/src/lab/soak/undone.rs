@@ -57,7 +57,7 @@ pub(super) fn change_at_recovered_node(site: &mut Site<'_>, change: Change) -> i
         site.retry(move |mqtt, _| ids.iter().try_for_each(|id| resume(mqtt, id, &topic)?.disconnect()))?;
         until_replicated(site)?;
     }
-    let (recovered, quorum, visitors, _connected) = site.while_cut_off(true, |site, node| {
+    let (recovered, quorum, visitors, mut connected) = site.while_cut_off(true, |site, node| {
         recover_cut_off(site, node, if change == Change::AddRoutes { &["--store", "dist"] } else { &[] })?;
         let (other, ids, topic) = (site.draw_working()?, ids.clone(), topic.clone());
         let (recovered, quorum) = (site.cluster.mqtt(node), site.cluster.mqtt(other));
@@ -84,6 +84,13 @@ pub(super) fn change_at_recovered_node(site: &mut Site<'_>, change: Change) -> i
     site.note(format!("  the recovered node serves {} devices after the cut", served.len()));
     site.until_healthy()?;
 
+    if let Some(mut watcher) = connected.pop()
+        && let Some(seen) = site.beside_clients(TIMEOUT, move || unless_refused(watcher.drain()))??
+        && seen.iter().any(|message| message.payload == WILL)
+    {
+        let what = "after an undone recovery, a clean session got the will of a client that is connected";
+        site.load.report(Breach::TwoOwners, what.to_owned());
+    }
     // A new subscription is owed only the messages after its SUBACK.
     let (devices, mut owed) = if change == Change::AddRoutes { (served, Vec::new()) } else { (ids.clone(), published) };
     let to = topic.clone();
@@ -150,6 +157,8 @@ fn start_clean(mqtt: SocketAddr, ids: &[String], gap: Duration) -> io::Result<Ve
 }
 
 /// Moves devices to the quorum, and returns their new connections. The wills of the old ones become due [`GAP`] apart.
+///
+/// The last connection is that of a clean session, because a session range queues no will that it doesn't store.
 fn leave_wills(
     site: &mut Site<'_>,
     from: SocketAddr,
@@ -163,7 +172,11 @@ fn leave_wills(
         Client::connect(from, &Connect { will, ..device(id) })
     };
     let old = site.beside_clients(TIMEOUT, move || staggered(&all, Duration::ZERO, connect))??;
-    let new: Vec<Client> = site.retry(move |_, _| ids.iter().map(|id| resume(to, id, &topic)).collect())?;
+    let new: Vec<Client> = site.retry(move |_, _| {
+        let mut watcher = Client::connect(to, &Connect::clean(Level::V5, &topic))?;
+        accepted("a SUBSCRIBE", watcher.subscribe(&topic, 0)?)?;
+        ids.iter().map(|id| resume(to, id, &topic)).chain([Ok(watcher)]).collect()
+    })?;
     site.beside_clients(TIMEOUT, move || {
         for connection in old {
             drop(connection);
