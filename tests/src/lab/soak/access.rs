@@ -323,6 +323,9 @@ pub(super) fn grant_while_away(site: &mut Site<'_>) -> io::Result<()> {
     if site.step.is("by", "adoption") {
         return site.without_fault(adopt_while_away);
     }
+    if site.step.is("by", "settings") {
+        return site.without_fault(super::survivors::resume_with_stale_settings);
+    }
     site.without_fault(|site| {
         let (name, node) = (site.fresh_name(), site.draw_working()?);
         let import = format!("POST /api/v1/users/import?tenant={name}");

@@ -182,7 +182,7 @@ pub(super) static KINDS: &[Kind] = &[
             ("node", &["cut-off", "suspended"]),
         ],
     ),
-    action("grant-while-away", Access, access::grant_while_away, &[("by", &["rules", "adoption"])]),
+    action("grant-while-away", Access, access::grant_while_away, &[("by", &["rules", "adoption", "settings"])]),
     action(
         "revoke-while-cut-off",
         Access,

@@ -1,6 +1,6 @@
 //! Reuses the client id of a connection whose node is cut off, so that the node does not learn of the takeover.
 
-use super::accounting::SETTLES;
+use super::accounting::{Ledger, SETTLES, SLEEPER};
 use super::faults::FaultKind;
 use super::revocations::subscribe;
 use super::site::{Site, TIMEOUT};
@@ -143,6 +143,32 @@ pub(super) fn start_clean_while_banned(site: &mut Site<'_>) -> io::Result<()> {
     end_sessions(site, ids)
 }
 
+/// Lifts a tenant's `ForceTransient` while a node is cut off, and resumes an older session there just before the cut
+/// ends. The node may refuse the client, but the session must outlive that connection (P1).
+pub(super) fn resume_with_stale_settings(site: &mut Site<'_>) -> io::Result<()> {
+    let mut ledger = Ledger::open(site)?;
+    ledger.fetch(site, "data")?;
+    ledger.publish(site, "data", 5, 1)?;
+    site.insist(&["tenant", "set", &ledger.tenant, "ForceTransient=true"])?;
+    until_replicated(site)?;
+    let node = followers_first(site)[0];
+    site.strike(FaultKind::Isolation, node, site.tolerable(TIMEOUT))?;
+    site.insist(&["tenant", "unset", &ledger.tenant, "ForceTransient"])?;
+    // A node that is back already may rightly use its old settings for another 250 ms.
+    if site.victim().is_some() {
+        let (at, tenant) = (site.cluster.mqtt(node), ledger.tenant.clone());
+        let waiting = thread::spawn(move || login(at, &tenant, Connect::persistent(Level::V5, SLEEPER))?.disconnect());
+        site.pass(Duration::from_millis(500))?;
+        site.end_fault()?;
+        let outcome = site.beside_clients(TIMEOUT, move || joined(waiting.join()))?;
+        site.note(format!("  the login at the returning node ends with {outcome:?}"));
+        unless_refused(outcome)?;
+    }
+    site.until_healthy()?;
+    ledger.collect(site, "data", "a login at a node with outdated settings")?;
+    ledger.close(site)
+}
+
 /// Subscribes devices to a topic, and queues the message `acknowledged` for them.
 fn queue_message(site: &mut Site<'_>, ids: &[String], topic: &str) -> io::Result<()> {
     let (ids, topic) = (ids.to_vec(), topic.to_owned());
@@ -187,6 +213,11 @@ pub(super) fn publish(client: &mut Client, topic: &str, payload: &str) -> io::Re
         0 => Ok(()),
         code => Err(io::Error::other(format!("a message to {topic} got the code {code:#x}"))),
     }
+}
+
+/// Returns the result of a client's thread. A panic is an error.
+pub(super) fn joined<T>(result: thread::Result<io::Result<T>>) -> io::Result<T> {
+    result.map_err(|_| io::Error::other("a client has panicked"))?
 }
 
 /// Returns `None` if the broker has refused a client or closed its connection. Any other error remains one.

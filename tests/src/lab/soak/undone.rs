@@ -5,7 +5,7 @@ use super::accounting::SETTLES;
 use super::disasters::recover_cut_off;
 use super::site::{Site, TIMEOUT};
 use super::streams::until_replicated;
-use super::survivors::{device, end_sessions, resume, unless_refused};
+use super::survivors::{device, end_sessions, joined, resume, unless_refused};
 use crate::lab::findings::Breach;
 use crate::wire::{self, Connect, Incoming, Level, Will};
 use crate::{Client, wait_until};
@@ -119,10 +119,6 @@ fn staggered<T: Send>(
         }
         threads.into_iter().filter_map(|thread| unless_refused(joined(thread.join())).transpose()).collect()
     })
-}
-
-fn joined<T>(result: thread::Result<io::Result<T>>) -> io::Result<T> {
-    result.map_err(|_| io::Error::other("a client has panicked"))?
 }
 
 /// Checks the reason code of an acknowledgement. A node that can't use a range refuses with 0x80.
