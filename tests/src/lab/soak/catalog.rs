@@ -160,7 +160,19 @@ pub(super) static KINDS: &[Kind] = &[
         disasters::recover,
         &[
             ("old", &["returns", "gone", "diverged"]),
-            ("writes", &["nothing", "deleted-tenant", "deleted-stream", "subscribe", "unsubscribe", "routes", "wills"]),
+            (
+                "writes",
+                &[
+                    "nothing",
+                    "deleted-tenant",
+                    "deleted-stream",
+                    "subscribe",
+                    "unsubscribe",
+                    "routes",
+                    "wills",
+                    "banned",
+                ],
+            ),
             HOW,
         ],
     ),

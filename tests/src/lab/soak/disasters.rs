@@ -5,7 +5,7 @@ use super::archives::Diverged;
 use super::faults::FaultKind;
 use super::site::{CLIENTS, RUN, Site, TIMEOUT};
 use super::successors::Succession;
-use super::undone::{Change, change_at_recovered_node};
+use super::undone::{Change, change_at_recovered_node, start_clean_at_recovered_node};
 use super::{access, archives, bridge, groups, revivals, setup, streams, tenants};
 use crate::lab::checker::Loss;
 use crate::wire::{Connect, Level};
@@ -95,6 +95,9 @@ pub(super) fn restore_cluster(site: &mut Site<'_>) -> io::Result<()> {
 /// their data win, and nothing may be lost.
 pub(super) fn recover(site: &mut Site<'_>) -> io::Result<()> {
     if site.cuts_off() {
+        if site.step.is("writes", "banned") && site.setup.is("quotas", "no") {
+            return site.without_fault(start_clean_at_recovered_node);
+        }
         return match Change::of(site) {
             Some(change) => site.without_fault(|site| change_at_recovered_node(site, change)),
             None => recover_by_mistake(site),

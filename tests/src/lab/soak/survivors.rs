@@ -118,9 +118,7 @@ pub(super) fn start_clean_while_banned(site: &mut Site<'_>) -> io::Result<()> {
     site.strike(FaultKind::Hang, node, site.tolerable(TIMEOUT))?;
     // After a shorter suspension, the node may read the bans before the CONNECTs.
     site.pass(Duration::from_secs(4))?;
-    for id in &ids {
-        ask(site, "POST /api/v1/bans".to_owned(), json!({"kind": "client", "value": id}))?;
-    }
+    ban(site, &ids)?;
     // A node that is back already may use its old rules for another 250 ms, and rightly accept a Clean Start.
     if site.victim().is_some() {
         let at = site.cluster.mqtt(node);
@@ -133,9 +131,19 @@ pub(super) fn start_clean_while_banned(site: &mut Site<'_>) -> io::Result<()> {
         site.note(format!("  the banned devices get the codes {codes:x?}"));
     }
     site.until_healthy()?;
+    check_after_bans(site, ids, &topic)
+}
+
+pub(super) fn ban(site: &mut Site<'_>, ids: &[String]) -> io::Result<()> {
+    ids.iter()
+        .try_for_each(|id| ask(site, "POST /api/v1/bans".to_owned(), json!({"kind": "client", "value": id})).map(drop))
+}
+
+/// Ends the bans of devices, and then their sessions. Each must still have the message of [`queue_message`].
+pub(super) fn check_after_bans(site: &mut Site<'_>, ids: Vec<String>, topic: &str) -> io::Result<()> {
     for id in &ids {
         site.insist_unless(&["ban", "remove", "client", id], &["is not banned"])?;
-        let (name, topic) = (id.clone(), topic.clone());
+        let (name, topic) = (id.clone(), topic.to_owned());
         if !site.retry(move |mqtt, _| peek(mqtt, &name, &topic))?.iter().any(|payload| payload == "acknowledged") {
             site.load.report(Breach::Lost, format!("a CONNECT of the banned client {id} has discarded its session"));
         }
@@ -170,7 +178,7 @@ pub(super) fn resume_with_stale_settings(site: &mut Site<'_>) -> io::Result<()> 
 }
 
 /// Subscribes devices to a topic, and queues the message `acknowledged` for them.
-fn queue_message(site: &mut Site<'_>, ids: &[String], topic: &str) -> io::Result<()> {
+pub(super) fn queue_message(site: &mut Site<'_>, ids: &[String], topic: &str) -> io::Result<()> {
     let (ids, topic) = (ids.to_vec(), topic.to_owned());
     site.retry(move |mqtt, _| {
         ids.iter().try_for_each(|id| resume(mqtt, id, &topic)?.disconnect())?;

@@ -2,13 +2,15 @@
 //! must miss no acknowledged message (P1), and get no will of the abandoned history (P5).
 
 use super::accounting::SETTLES;
+use super::archives::spread_replicas;
 use super::disasters::recover_cut_off;
 use super::site::{Site, TIMEOUT};
 use super::streams::until_replicated;
-use super::survivors::{device, end_sessions, joined, resume, unless_refused};
+use super::survivors::{ban, check_after_bans, device, end_sessions, joined, queue_message, resume, unless_refused};
 use crate::lab::findings::Breach;
 use crate::wire::{self, Connect, Incoming, Level, Will};
 use crate::{Client, wait_until};
+use inbox_store::Division;
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -101,6 +103,32 @@ pub(super) fn change_at_recovered_node(site: &mut Site<'_>, change: Change) -> i
     }
     site.load.direct_to(&site.members);
     end_sessions(site, ids)
+}
+
+/// Recovers only the route store of a cut-off node, while the quorum bans devices. These connect to that node with Clean
+/// Start from before the end of the cut until after it, and must not discard their sessions on the quorum.
+pub(super) fn start_clean_at_recovered_node(site: &mut Site<'_>) -> io::Result<()> {
+    let topic = site.fresh_name();
+    let ids: Vec<_> = (0..DEVICES / 2).map(|number| format!("{topic}-{number}")).collect();
+    // With eight ranges, the recovered route store alone confirms a login.
+    if site.members.len() > 3 {
+        spread_replicas(site, Division::Spread.range_of(&topic))?;
+    }
+    queue_message(site, &ids, &topic)?;
+    until_replicated(site)?;
+    let logins = site.while_cut_off(true, |site, node| {
+        recover_cut_off(site, node, &["--store", "dist"])?;
+        ban(site, &ids)?;
+        site.victim().ok_or_else(|| io::Error::other("the cut has ended before the devices were banned"))?;
+        let (recovered, ids) = (site.cluster.mqtt(node), ids.clone());
+        let logins = thread::spawn(move || start_clean(recovered, &ids, 2 * GAP));
+        site.pass(GAP * DEVICES / 2).map(|()| logins)
+    })?;
+    let served = site.beside_clients(TIMEOUT, move || joined(logins.join()))??;
+    site.note(format!("  the recovered node serves {} banned devices", served.len()));
+    site.until_healthy()?;
+    site.load.direct_to(&site.members);
+    check_after_bans(site, ids, &topic)
 }
 
 /// Calls `work` with each name and its position on a thread of its own, `gap` apart. Returns the results of
