@@ -170,6 +170,7 @@ pub(super) static KINDS: &[Kind] = &[
                     "unsubscribe",
                     "routes",
                     "wills",
+                    "shared-routes",
                     "banned",
                 ],
             ),

@@ -150,6 +150,16 @@ impl Site<'_> {
     ) -> io::Result<T> {
         self.outlast_fault()?;
         let node = self.draw_working()?;
+        self.cut_off(node, may_fork, work)
+    }
+
+    /// Like [`Self::while_cut_off`], for a given node. No other fault may be under way.
+    pub(super) fn cut_off<T>(
+        &mut self,
+        node: usize,
+        may_fork: bool,
+        work: impl FnOnce(&mut Self, usize) -> io::Result<T>,
+    ) -> io::Result<T> {
         if may_fork {
             // P5 lets the node continue with a history of its own, so the operator moves the clients away first.
             self.load.direct_to(&self.members.iter().copied().filter(|other| *other != node).collect::<Vec<_>>());

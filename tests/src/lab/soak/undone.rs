@@ -31,6 +31,9 @@ pub(super) enum Change {
     Unsubscribe,
     /// They subscribe for the first time, and only the route store is recovered.
     AddRoutes,
+    /// They unsubscribe during the cut. The node is the only voter of the route store, and only its sessions are
+    /// recovered, so both histories use the same routes.
+    RemoveRoutes,
     /// They leave wills that become due after the cut, and connect to the quorum.
     LeaveWills,
 }
@@ -42,6 +45,10 @@ impl Change {
             "subscribe" => Self::Subscribe,
             "unsubscribe" => Self::Unsubscribe,
             "routes" => Self::AddRoutes,
+            // The route store must neither lose its only voter, nor be recovered by `RecoveryBalancer`.
+            "shared-routes" if site.step.is("how", "cut-off") && site.setup.is("balancers", "default") => {
+                Self::RemoveRoutes
+            }
             "wills" => Self::LeaveWills,
             _ => return None,
         };
@@ -49,18 +56,24 @@ impl Change {
     }
 }
 
-/// Recovers a cut-off node, and makes the change there just after the cut. No other client publishes at that node
-/// before the check, because a message would make it repair the routes.
+/// Recovers a cut-off node, and makes the change there. The quorum gets messages just after the cut. No other client
+/// publishes at that node before the check, because a message would make it repair the routes.
 pub(super) fn change_at_recovered_node(site: &mut Site<'_>, change: Change) -> io::Result<()> {
     let topic = site.fresh_name();
     let ids: Vec<_> = (0..DEVICES).map(|number| format!("{topic}-{number}")).collect();
-    if matches!(change, Change::Subscribe | Change::Unsubscribe) {
+    if matches!(change, Change::Subscribe | Change::Unsubscribe | Change::RemoveRoutes) {
         let (ids, topic) = (ids.clone(), topic.clone());
         site.retry(move |mqtt, _| ids.iter().try_for_each(|id| resume(mqtt, id, &topic)?.disconnect()))?;
         until_replicated(site)?;
     }
-    let (recovered, quorum, visitors, mut connected) = site.while_cut_off(true, |site, node| {
-        recover_cut_off(site, node, if change == Change::AddRoutes { &["--store", "dist"] } else { &[] })?;
+    let node = if change == Change::RemoveRoutes { keep_one_route_voter(site)? } else { site.draw_working()? };
+    let (recovered, quorum, visitors, mut connected) = site.cut_off(node, true, |site, node| {
+        let options: &[&str] = match change {
+            Change::AddRoutes => &["--store", "dist"],
+            Change::RemoveRoutes => &["--store", "inbox"],
+            _ => &[],
+        };
+        recover_cut_off(site, node, options)?;
         let (other, ids, topic) = (site.draw_working()?, ids.clone(), topic.clone());
         let (recovered, quorum) = (site.cluster.mqtt(node), site.cluster.mqtt(other));
         let (visitors, connected) = match change {
@@ -68,6 +81,12 @@ pub(super) fn change_at_recovered_node(site: &mut Site<'_>, change: Change) -> i
                 (site.beside_clients(TIMEOUT, move || start_clean(recovered, &ids, Duration::ZERO))??, Vec::new())
             }
             Change::Unsubscribe | Change::AddRoutes => (ids, Vec::new()),
+            Change::RemoveRoutes => {
+                let leave = move |id: &str, _: u32| unsubscribe(recovered, id, &topic);
+                let left = site.beside_clients(TIMEOUT, move || staggered(&ids, Duration::ZERO, leave))??;
+                site.note(format!("  {} devices unsubscribe during the cut", left.len()));
+                (Vec::new(), Vec::new())
+            }
             Change::LeaveWills => (Vec::new(), leave_wills(site, recovered, quorum, ids, topic)?),
         };
         site.victim().ok_or_else(|| io::Error::other("the cut has ended before the devices were ready"))?;
@@ -84,6 +103,9 @@ pub(super) fn change_at_recovered_node(site: &mut Site<'_>, change: Change) -> i
     let served = names(site.beside_clients(TIMEOUT, move || staggered(&visitors, GAP, act))??);
     let published = names(site.beside_clients(TIMEOUT, move || joined(publisher.join()))??);
     site.note(format!("  the recovered node serves {} devices after the cut", served.len()));
+    if change == Change::RemoveRoutes {
+        set_route_voters(site, "")?;
+    }
     site.until_healthy()?;
 
     if let Some(mut watcher) = connected.pop()
@@ -105,8 +127,29 @@ pub(super) fn change_at_recovered_node(site: &mut Site<'_>, change: Change) -> i
     end_sessions(site, ids)
 }
 
-/// Recovers only the route store of a cut-off node, while the quorum bans devices. These connect to that node with Clean
-/// Start from before the end of the cut until after it, and must not discard their sessions on the quorum.
+/// Sets the number of voters of the route store. An empty `count` restores the configured one.
+fn set_route_voters(site: &mut Site<'_>, count: &str) -> io::Result<()> {
+    site.insist(&["balancer", "set", "ReplicaCntBalancer", &format!("votersPerRange={count}"), "--store", "dist"])
+}
+
+/// Leaves the route store a single voter, and returns its node.
+fn keep_one_route_voter(site: &mut Site<'_>) -> io::Result<usize> {
+    set_route_voters(site, "1")?;
+    let mut voter = 0;
+    site.until(TIMEOUT, |site| {
+        let Some(leader) = site.cluster.leader("dist") else { return Ok(Some("the routes have no leader".to_owned())) };
+        voter = leader;
+        let cluster = site.cluster.json(leader, "/cluster")?;
+        let store = cluster["stores"].as_array().into_iter().flatten().find(|store| store["name"] == "dist");
+        let voters = store.and_then(|store| store["ranges"][0]["voters"].as_array()).map(Vec::len);
+        let is_alone = voters == Some(1) && site.cluster.leads(leader, "dist");
+        Ok((!is_alone).then(|| format!("the route store keeps its voters: {cluster}")))
+    })?;
+    until_replicated(site).map(|()| voter)
+}
+
+/// Recovers only the route store of a cut-off node, while the quorum bans devices. These connect to that node with
+/// Clean Start from before the end of the cut until after it, and must not discard their sessions on the quorum.
 pub(super) fn start_clean_at_recovered_node(site: &mut Site<'_>) -> io::Result<()> {
     let topic = site.fresh_name();
     let ids: Vec<_> = (0..DEVICES / 2).map(|number| format!("{topic}-{number}")).collect();
