@@ -9,6 +9,8 @@ use std::time::{Duration, Instant};
 use tempfile::TempDir;
 
 const LIMIT: Duration = Duration::from_secs(300);
+/// Time after which a node gives up a commit.
+const COMMIT_DEADLINE: Duration = Duration::from_secs(8);
 
 fn three() -> io::Result<ClusterSetup> {
     ClusterSetup::of(3)
@@ -87,6 +89,7 @@ fn a_node_that_wakes_brings_no_old_retained_message_back() -> io::Result<()> {
     let mut given_up = Client::connect(cluster.mqtt(hung), &me)?;
     assert!(given_up.publish("state/door", "older", 1, true)? < 0x80);
     cluster.stop(leader)?;
+    let began = Instant::now();
     given_up.send(&[retained(11, "state/door"), retained(12, "state/lamp"), retained(13, "state/horn")].concat())?;
     assert_eq!(given_up.drain()?, []);
     let sent = Instant::now();
@@ -109,8 +112,10 @@ fn a_node_that_wakes_brings_no_old_retained_message_back() -> io::Result<()> {
     let mut colleague = Client::connect(cluster.mqtt(other), &Connect::clean(Level::V5, "colleague"))?;
     assert!(colleague.publish("state/horn", "", 1, true)? < 0x80);
     cluster.resume(hung)?;
-    // 0x8e is "Session taken over" (MQTT 5.0).
-    assert_eq!(given_up.closed()?, Some(0x8e));
+    // 0x8e is "Session taken over" (MQTT 5.0). If the commit's deadline passes before the node learns of the takeover,
+    // it reports that instead, with 0x89 ("Server busy").
+    let (reason, waited) = (given_up.closed()?, began.elapsed());
+    assert!(reason == Some(0x8e) || reason == Some(0x89) && waited >= COMMIT_DEADLINE, "{reason:?} after {waited:?}");
     cluster.wait_whole(LIMIT)?;
     // The node acknowledges this message only after all messages that it still had to publish.
     let mut last = Client::connect(cluster.mqtt(hung), &Connect::clean(Level::V5, "last"))?;
