@@ -320,7 +320,7 @@ impl Nodes {
 
             ApplyChange { pending } =>
                 self.metadata.apply_change(pending.map(|(number, node)| Version { number, node: NodeId(node) })).await,
-            IsTokenRemoved { name, version, seen_at } => recheck::is_removed(self.metadata.view(), &name, version, seen_at),
+            IsTokenRemoved(token) => recheck::is_removed(self.metadata.view(), &token),
             Bans => bans.list(tenant),
             AllBans => bans.list_all(),
             AddBan(ban) => services::bans::add(editor, tenant, ban).await?,
@@ -410,7 +410,7 @@ impl management::Cluster for Nodes {
     async fn recheck_token(&self, caller: &Caller) -> Result<(), AskError> {
         let (author, membership) = (self.services.tokens.author(caller), self.membership.as_deref());
         let recovered = self.node.recovered_groups();
-        recheck::token(&self.metadata.store, author, |question| recheck::ask_peers(membership, question)).await?;
+        recheck::token(&self.metadata.store, author, |token| recheck::ask_peers(membership, token)).await?;
         recheck::history(&self.node, caller, &recovered).await
     }
 

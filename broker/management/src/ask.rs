@@ -6,6 +6,19 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use std::collections::BTreeMap;
 
+/// One version of an API token, as the asking node knows it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StoredToken {
+    /// Tenant of the token; the default tenant if the token is for the whole cluster.
+    pub tenant: String,
+    /// Name of the token.
+    pub name: String,
+    /// Number and node of the change that created the token.
+    pub version: (u64, u64),
+    /// Lineage, epoch and number of changes of a replica that has the token; `None` if the token is pending.
+    pub seen_at: Option<(u64, u64, u64)>,
+}
+
 questions! {
     /// Requests the clients that are connected to the node.
     Connections(Search) -> Part;
@@ -335,15 +348,8 @@ questions! {
         /// Number and node of the change if it is pending; `None` if it is committed.
         pending: Option<(u64, u64)>,
     } -> ();
-    /// Asks whether a token for the whole cluster has been removed or replaced. Nodes of release 0.3.0 refuse it.
-    IsTokenRemoved {
-        /// Name of the token.
-        name: String,
-        /// Number and node of the change that created the token.
-        version: (u64, u64),
-        /// Lineage, epoch and number of changes of a replica that has the token; `None` if the token is pending.
-        seen_at: Option<(u64, u64, u64)>,
-    } -> bool;
+    /// Asks whether a token has been removed or replaced. Nodes of release 0.3.0 refuse it.
+    IsTokenRemoved(StoredToken) -> bool;
     /// Requests the list of bans.
     Bans -> Vec<Ban>;
     /// Requests the bans of all tenants.

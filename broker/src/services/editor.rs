@@ -1,7 +1,7 @@
 //! Changes the [tables](crate::metadata) on behalf of one request.
 
-use super::peers;
 use super::tenants::is_disabled;
+use super::{peers, recheck};
 use crate::cluster::Membership;
 use axum::http::StatusCode;
 use base_types::TenantId;
@@ -48,6 +48,13 @@ impl<'a> Editor<'a> {
         what: &str,
         plan: impl Fn(&mut Draft<'_>) -> Result<T, AskError>,
     ) -> Result<T, AskError> {
+        // Without a quorum, the change takes effect before a commit checks its token.
+        if let Some((key, version)) = self.author.token.as_ref().filter(|_| !self.store.has_quorum()) {
+            let token = recheck::describe(self.store.view(), key, *version);
+            if Box::pin(recheck::ask_peers(self.membership, token)).await {
+                return Err(self.explain(ChangeError::TokenRemoved));
+            }
+        }
         let confined_to = self.author.tenant.as_ref();
         let plan = move |draft: &mut Draft<'_>| {
             if let Some(tenant) = confined_to

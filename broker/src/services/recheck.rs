@@ -9,7 +9,8 @@ use base_rpc::Mesh;
 use base_types::{NodeId, TenantId};
 use futures_util::future::join_all;
 use hermod_data_path::delivery::node::Node;
-use management::{AskError, ask};
+use management::AskError;
+use management::ask::{self, StoredToken};
 use metadata_store::{Author, ChangeError, Key, Store, Table, Version, View};
 use std::time::Duration;
 use telemetry::Caller;
@@ -25,17 +26,14 @@ const PEER_WAIT: Duration = Duration::from_secs(1);
 pub(crate) async fn token<F: Future<Output = bool>>(
     store: &Store,
     author: Author,
-    ask_peers: impl FnOnce(ask::IsTokenRemoved) -> F,
+    ask_peers: impl FnOnce(StoredToken) -> F,
 ) -> Result<(), AskError> {
     let of_cluster = author.token.clone().filter(|_| author.tenant.is_none());
     let editor = Editor::new(store, None, author);
     let Some((key, version)) = of_cluster else { return editor.confirm_token().await };
-    if !timeout(QUORUM_WAIT, Box::pin(store.catch_up())).await.unwrap_or(false) {
-        let seen_at = store.view().seen_at(&key, version);
-        let question = ask::IsTokenRemoved { name: key.name, version: (version.number, version.node.0), seen_at };
-        if ask_peers(question).await {
-            return Err(AskError::Status(StatusCode::UNAUTHORIZED, ChangeError::TokenRemoved.to_string()));
-        }
+    let has_quorum = timeout(QUORUM_WAIT, Box::pin(store.catch_up())).await.unwrap_or(false);
+    if !has_quorum && ask_peers(describe(store.view(), &key, version)).await {
+        return Err(AskError::Status(StatusCode::UNAUTHORIZED, ChangeError::TokenRemoved.to_string()));
     }
     editor.check_token()
 }
@@ -51,24 +49,34 @@ pub(crate) async fn history(node: &Node, caller: &Caller, recovered: &[RangeId])
 
 /// Returns whether another node knows that a token was removed. Nodes that count as dead are asked too, because data
 /// from them can arrive before gossip reports their return.
-pub(crate) async fn ask_peers(membership: Option<&Membership>, question: ask::IsTokenRemoved) -> bool {
+pub(crate) async fn ask_peers(membership: Option<&Membership>, token: StoredToken) -> bool {
     let Some(membership) = membership else { return false };
     let members = membership.cluster.members().borrow().clone();
     let others: Vec<_> = members.nodes.values().map(|it| it.run.node).filter(|node| *node != members.me).collect();
-    ask_nodes(&*membership.rpc, &others, question).await
+    ask_nodes(&*membership.rpc, &others, token).await
 }
 
 /// Returns whether one of these nodes responds in time that a token was removed.
-pub(super) async fn ask_nodes(mesh: &dyn Mesh, nodes: &[NodeId], question: ask::IsTokenRemoved) -> bool {
+pub(super) async fn ask_nodes(mesh: &dyn Mesh, nodes: &[NodeId], token: StoredToken) -> bool {
     let mut answers = Vec::new();
     for node in nodes {
-        answers.push(timeout(PEER_WAIT, peers::ask(mesh, *node, question.clone())));
+        answers.push(timeout(PEER_WAIT, peers::ask(mesh, *node, ask::IsTokenRemoved(token.clone()))));
     }
     join_all(answers).await.contains(&Ok(Ok(true)))
 }
 
+/// Describes a version of a token for other nodes.
+pub(super) fn describe(view: &View, key: &Key, version: Version) -> StoredToken {
+    let (tenant, name) = (key.tenant.as_str().to_owned(), key.name.clone());
+    StoredToken { tenant, name, version: (version.number, version.node.0), seen_at: view.seen_at(key, version) }
+}
+
 /// Answers [`ask::IsTokenRemoved`].
-pub(crate) fn is_removed(view: &View, name: &str, version: (u64, u64), seen_at: Option<(u64, u64, u64)>) -> bool {
-    let key = Key::new(Table::Tokens, &TenantId::default(), name);
-    view.has_removed(&key, Version { number: version.0, node: NodeId(version.1) }, seen_at)
+pub(crate) fn is_removed(view: &View, token: &StoredToken) -> bool {
+    let Ok(tenant) = TenantId::new(token.tenant.clone()) else { return false };
+    view.has_removed(&Key::new(Table::Tokens, &tenant, &token.name), version_of(token.version), token.seen_at)
+}
+
+fn version_of((number, node): (u64, u64)) -> Version {
+    Version { number, node: NodeId(node) }
 }

@@ -161,9 +161,8 @@ async fn holder(nodes: &Partition, token: &Key) -> Author {
 
 /// Rechecks a token on the cut-off node, which can still ask the other node if `reaches_peer`.
 async fn recheck_at_cut_off(nodes: &Partition, author: &Author, reaches_peer: bool) -> Result<(), AskError> {
-    let ask_peers = |it: ask::IsTokenRemoved| {
-        std::future::ready(reaches_peer && recheck::is_removed(nodes.leader.view(), &it.name, it.version, it.seen_at))
-    };
+    let ask_peers =
+        |it: ask::StoredToken| std::future::ready(reaches_peer && recheck::is_removed(nodes.leader.view(), &it));
     recheck::token(&nodes.cut_off, author.clone(), ask_peers).await
 }
 
@@ -203,9 +202,9 @@ async fn one_node_reports_a_removed_token_although_others_are_behind_older_silen
     for (mesh, is_behind) in [(&behind, true), (&informed, false)] {
         let nodes = Arc::clone(&nodes);
         let handler = move |_: NodeRun, body: Bytes, reply: Reply| {
-            let Some(Question::IsTokenRemoved { name, version, seen_at }) = Question::from_bytes(&body) else { return };
+            let Some(Question::IsTokenRemoved(token)) = Question::from_bytes(&body) else { return };
             let store = if is_behind { &nodes.cut_off } else { &nodes.leader };
-            let answer = peers::Answer::Found(recheck::is_removed(store.view(), &name, version, seen_at).into());
+            let answer = peers::Answer::Found(recheck::is_removed(store.view(), &token).into());
             reply.send(serde_json::to_vec(&answer).unwrap().into());
         };
         mesh.serve(Service::ADMIN, Arc::new(handler));
@@ -214,9 +213,9 @@ async fn one_node_reports_a_removed_token_although_others_are_behind_older_silen
     let unanswered = Mutex::new(Vec::new());
     silent.serve(Service::ADMIN, Arc::new(move |_: NodeRun, _: Bytes, reply: Reply| unanswered.lock().push(reply)));
 
-    let (gone, seen_at) = (NodeId(6), nodes.cut_off.view().seen_at(&token, version));
+    let gone = NodeId(6);
     let all = [behind.me().node, older.me().node, silent.me().node, gone, informed.me().node];
-    let question = ask::IsTokenRemoved { name: token.name.clone(), version: (version.number, version.node.0), seen_at };
+    let question = recheck::describe(nodes.cut_off.view(), &token, version);
     assert!(!recheck::ask_nodes(&me, &all, question.clone()).await);
 
     nodes.commit(|draft| _ = draft.remove(&token)).await;
