@@ -321,6 +321,7 @@ impl Nodes {
             ApplyChange { pending } =>
                 self.metadata.apply_change(pending.map(|(number, node)| Version { number, node: NodeId(node) })).await,
             IsTokenRemoved(token) => recheck::is_removed(self.metadata.view(), &token),
+            VoidChanges { changes } => recheck::void_changes(self.metadata.view(), &changes),
             Bans => bans.list(tenant),
             AllBans => bans.list_all(),
             AddBan(ban) => services::bans::add(editor, tenant, ban).await?,
@@ -410,7 +411,8 @@ impl management::Cluster for Nodes {
     async fn recheck_token(&self, caller: &Caller) -> Result<(), AskError> {
         let (author, membership) = (self.services.tokens.author(caller), self.membership.as_deref());
         let recovered = self.node.recovered_groups();
-        recheck::token(&self.metadata.store, author, |token| recheck::ask_peers(membership, token)).await?;
+        let store = &self.metadata.store;
+        recheck::token(store, author, |token| recheck::ask_peers(store.view(), membership, token)).await?;
         recheck::history(&self.node, caller, &recovered).await
     }
 

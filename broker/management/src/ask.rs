@@ -350,6 +350,12 @@ questions! {
     } -> ();
     /// Asks whether a token has been removed or replaced. Nodes of release 0.3.0 refuse it.
     IsTokenRemoved(StoredToken) -> bool;
+    /// Asks which pending changes will be refused, because a token that they require has been removed or replaced.
+    /// Nodes of release 0.3.0 refuse it.
+    VoidChanges {
+        /// Number and node of each change, and the token.
+        changes: Vec<((u64, u64), StoredToken)>,
+    } -> Vec<(u64, u64)>;
     /// Requests the list of bans.
     Bans -> Vec<Ban>;
     /// Requests the bans of all tenants.

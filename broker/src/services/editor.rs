@@ -51,7 +51,7 @@ impl<'a> Editor<'a> {
         // Without a quorum, the change takes effect before a commit checks its token.
         if let Some((key, version)) = self.author.token.as_ref().filter(|_| !self.store.has_quorum()) {
             let token = recheck::describe(self.store.view(), key, *version);
-            if Box::pin(recheck::ask_peers(self.membership, token)).await {
+            if Box::pin(recheck::ask_peers(self.store.view(), self.membership, token)).await {
                 return Err(self.explain(ChangeError::TokenRemoved));
             }
         }

@@ -7,14 +7,16 @@ use axum::http::StatusCode;
 use base_kv_api::RangeId;
 use base_rpc::Mesh;
 use base_types::{NodeId, TenantId};
-use futures_util::future::join_all;
+use futures_util::future::{join, join_all};
 use hermod_data_path::delivery::node::Node;
 use management::AskError;
 use management::ask::{self, StoredToken};
 use metadata_store::{Author, ChangeError, Key, Store, Table, Version, View};
+use std::collections::BTreeSet;
 use std::time::Duration;
 use telemetry::Caller;
 use tokio::time::timeout;
+use tracing::warn;
 
 /// Maximum wait for a quorum, before the other nodes are asked about a token for the whole cluster.
 const QUORUM_WAIT: Duration = Duration::from_millis(500);
@@ -47,13 +49,54 @@ pub(crate) async fn history(node: &Node, caller: &Caller, recovered: &[RangeId])
     Ok(())
 }
 
-/// Returns whether another node knows that a token was removed. Nodes that count as dead are asked too, because data
-/// from them can arrive before gossip reports their return.
-pub(crate) async fn ask_peers(membership: Option<&Membership>, token: StoredToken) -> bool {
+/// Returns whether another node knows that a token was removed. A pending token is gone from `view` afterwards if
+/// the change that created it is void.
+pub(crate) async fn ask_peers(view: &View, membership: Option<&Membership>, token: StoredToken) -> bool {
     let Some(membership) = membership else { return false };
+    let (mesh, nodes, is_pending) = (&*membership.rpc, others(membership), token.seen_at.is_none());
+    let withdrawn = async {
+        if is_pending {
+            withdraw_void(view, mesh, &nodes).await;
+        }
+    };
+    join(ask_nodes(mesh, &nodes, token), withdrawn).await.0
+}
+
+/// Returns the nodes to ask. Those that count as dead are among them, because data from them can arrive before gossip
+/// reports their return.
+pub(crate) fn others(membership: &Membership) -> Vec<NodeId> {
     let members = membership.cluster.members().borrow().clone();
-    let others: Vec<_> = members.nodes.values().map(|it| it.run.node).filter(|node| *node != members.me).collect();
-    ask_nodes(&*membership.rpc, &others, token).await
+    members.nodes.values().map(|it| it.run.node).filter(|node| *node != members.me).collect()
+}
+
+/// Takes the pending changes out of force that one of these nodes knows to be void, because their token was removed.
+pub(crate) async fn withdraw_void(view: &View, mesh: &dyn Mesh, nodes: &[NodeId]) {
+    let mut changes = Vec::new();
+    for (id, key, version) in view.required_tokens() {
+        changes.push(((id.number, id.node.0), describe(view, &key, version)));
+    }
+    let mut void = BTreeSet::new();
+    if !changes.is_empty() {
+        let mut answers = Vec::new();
+        for node in nodes {
+            answers.push(timeout(PEER_WAIT, peers::ask(mesh, *node, ask::VoidChanges { changes: changes.clone() })));
+        }
+        for answer in join_all(answers).await {
+            if let Ok(Ok(ids)) = answer {
+                void.extend(ids.into_iter().map(version_of));
+            }
+        }
+    }
+    if !void.is_empty() {
+        view.mark_void(&void);
+        warn!(
+            changes = void.len(),
+            "some pending changes no longer apply, because another node knows that their API token was removed; \
+             repeat those that are still wanted"
+        );
+    }
+    // Another call may have just marked changes. If this fails, the view follows once it is available again.
+    drop(view.refresh());
 }
 
 /// Returns whether one of these nodes responds in time that a token was removed.
@@ -75,6 +118,13 @@ pub(super) fn describe(view: &View, key: &Key, version: Version) -> StoredToken 
 pub(crate) fn is_removed(view: &View, token: &StoredToken) -> bool {
     let Ok(tenant) = TenantId::new(token.tenant.clone()) else { return false };
     view.has_removed(&Key::new(Table::Tokens, &tenant, &token.name), version_of(token.version), token.seen_at)
+}
+
+/// Answers [`ask::VoidChanges`]. A change that has been decided may have been committed before the removal.
+pub(crate) fn void_changes(view: &View, changes: &[((u64, u64), StoredToken)]) -> Vec<(u64, u64)> {
+    // In the other order, the change and then the removal could be committed between the two reads.
+    let void = changes.iter().filter(|(id, token)| is_removed(view, token) && view.is_undecided(version_of(*id)));
+    void.map(|(id, _)| *id).collect()
 }
 
 fn version_of((number, node): (u64, u64)) -> Version {

@@ -6,12 +6,12 @@
 //! so the view is [`Unavailable`] until that replica has caught up. Meanwhile its watchers keep the last rows.
 
 use crate::tables::{self, Tables};
-use crate::txn::Txn;
+use crate::txn::{Expect, Txn};
 use crate::{Feed, Head, Key, Row, Scope, Table, Touched, Version};
 use base_kv_api::{KvError, KvRead, Layer, Overlay, RangeClient, Visit, Writes};
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -73,6 +73,8 @@ struct Followers {
     head_watchers: Vec<HeadWatcher>,
     /// Pending transactions that this node honors, in order.
     pending: Vec<Txn>,
+    /// Those of them that have no effect, because another node has proved that they will be refused.
+    void: BTreeSet<Version>,
     /// Whether a refresh has succeeded, so that the watchers know the rows.
     is_loaded: bool,
 }
@@ -170,6 +172,40 @@ impl View {
         found.unwrap_or(false)
     }
 
+    /// Returns whether the replica proves that a transaction has been neither committed nor refused so far.
+    #[must_use]
+    pub fn is_undecided(&self, id: Version) -> bool {
+        matches!(self.read_committed(|tables| tables.has_decided(id)), Ok(false))
+    }
+
+    /// Returns the ids of the pending changes that this node honors, once for each token that a change requires, with
+    /// the row and the version of that token.
+    #[must_use]
+    pub fn required_tokens(&self) -> Vec<(Version, Key, Version)> {
+        let (followers, mut required) = (self.followers.lock(), Vec::new());
+        for txn in followers.honored() {
+            for (key, expect) in &txn.conditions {
+                if let (Table::Tokens, Expect::Version(version)) = (key.table, *expect) {
+                    required.push((txn.id, key.clone(), version));
+                }
+            }
+        }
+        required
+    }
+
+    /// Stops honoring pending changes that are certain to be refused, and so those that build on them. They stay in
+    /// their queues until a quorum decides. Call [`Self::refresh`] next.
+    pub fn mark_void(&self, ids: &BTreeSet<Version>) {
+        let mut followers = self.followers.lock();
+        let Followers { pending, void, .. } = &mut *followers;
+        let mut touched = Touched::default();
+        for txn in pending.iter().filter(|txn| ids.contains(&txn.id)) {
+            void.insert(txn.id);
+            touched.add_writes(txn);
+        }
+        self.feed.send(touched);
+    }
+
     fn moment(&self, tables: Tables<'_>) -> Result<(u64, u64, u64), KvError> {
         let (lineage, epoch) = self.range.lineage().map_or((0, 0), |range| (range.lineage, range.epoch));
         Ok((lineage, epoch, tables.head()?.map_or(0, |head| head.changes)))
@@ -213,7 +249,7 @@ impl View {
         let head = self.head().map_or(0, |head| head.changes);
         // Whether a pending transaction takes effect can change with any row.
         followers.pending.iter().for_each(|txn| touched.add_writes(txn));
-        let changes = self.reload(&followers.pending, &touched);
+        let changes = self.reload(&followers, &touched);
         let was_loaded = std::mem::replace(&mut followers.is_loaded, changes.is_ok());
         match changes {
             Ok(changes) => {
@@ -246,6 +282,7 @@ impl View {
         let mut followers = self.followers.lock();
         let pending = select();
         if followers.pending != pending {
+            followers.void = pending.iter().map(|txn| txn.id).filter(|id| followers.void.contains(id)).collect();
             let mut touched = Touched::default();
             std::mem::replace(&mut followers.pending, pending).iter().for_each(|txn| touched.add_writes(txn));
             self.feed.send(touched);
@@ -320,10 +357,10 @@ impl View {
     }
 
     /// Applies the pending transactions to the current rows, and returns how the result differs from the cache.
-    fn reload(&self, pending: &[Txn], touched: &Touched) -> Result<Vec<Change>, Unavailable> {
+    fn reload(&self, followers: &Followers, touched: &Touched) -> Result<Vec<Change>, Unavailable> {
         let (position, writes, changes) = self.read_base(&self.layers.read_recursive(), |base| {
             let mut writes = Writes::default();
-            for txn in pending {
+            for txn in followers.honored() {
                 if !Tables(base).has_decided(txn.id)?
                     && let Ok(more) = txn.effect(&Layer::new(base, &writes))?
                 {
@@ -380,6 +417,10 @@ impl View {
 }
 
 impl Followers {
+    fn honored(&self) -> impl Iterator<Item = &Txn> {
+        self.pending.iter().filter(|txn| !self.void.contains(&txn.id))
+    }
+
     fn announce_users(&self, mut touched: Touched) {
         if let Touched::Keys(keys) = &mut touched {
             keys.retain(|key| key.table == Table::Users);

@@ -225,6 +225,69 @@ async fn one_node_reports_a_removed_token_although_others_are_behind_older_silen
     assert!(start.elapsed() < Duration::from_secs(2), "the silent node delays the request");
 }
 
+/// Lets the cut-off node ask the other one which of its pending changes are void.
+async fn withdraw_at_cut_off(nodes: &Arc<Partition>) {
+    let hub = MemHub::default();
+    let [peer, me] = [1, 2].map(|node| hub.enter(NodeRun { node: NodeId(node), incarnation: Incarnation(1) }));
+    let shared = Arc::clone(nodes);
+    let handler = move |_: NodeRun, body: Bytes, reply: Reply| {
+        let Some(Question::VoidChanges { changes }) = Question::from_bytes(&body) else { return };
+        let answer = peers::Answer::Found(serde_json::json!(recheck::void_changes(shared.leader.view(), &changes)));
+        reply.send(serde_json::to_vec(&answer).unwrap().into());
+    };
+    peer.serve(Service::ADMIN, Arc::new(handler));
+    recheck::withdraw_void(nodes.cut_off.view(), &me, &[NodeId(1)]).await;
+}
+
+/// Adds a row on the cut-off node, and returns the author who has it as a token.
+async fn add_pending(nodes: &Partition, author: &Author, row: &Key) -> Author {
+    let editor = Editor::new(&nodes.cut_off, None, author.clone());
+    change(&editor, |draft| draft.put(row.clone(), "{}".to_owned(), None)).await.unwrap();
+    let version = nodes.cut_off.view().read(|tables| tables.get(row)).unwrap().unwrap().version;
+    Author { token: Some((row.clone(), version)), ..author.clone() }
+}
+
+#[tokio::test(start_paused = true)]
+async fn what_a_removed_token_has_left_pending_ends_once_a_reachable_node_knows_of_the_removal() {
+    for tenant in [TenantId::default(), acme()] {
+        let nodes = Arc::new(Partition::new().await);
+        let [old, second, third] = ["old", "second", "third"].map(|name| Key::new(Table::Tokens, &tenant, name));
+        let (user, ban, other) = (key(Table::Users, "extra"), key(Table::Bans, "ann"), key(Table::Users, "other"));
+        let mut author = holder(&nodes, &old).await;
+        add_pending(&nodes, &author, &ban).await;
+        for row in [&second, &third, &user] {
+            author = add_pending(&nodes, &author, row).await;
+        }
+        add_pending(&nodes, &Author::default(), &other).await;
+        let in_force = || {
+            [&ban, &second, &third, &user, &other]
+                .map(|row| nodes.cut_off.view().read(|tables| tables.get(row)).unwrap().is_some())
+        };
+        withdraw_at_cut_off(&nodes).await;
+        assert_eq!(in_force(), [true; 5]);
+
+        nodes.commit(|draft| assert!(draft.remove(&old))).await;
+        withdraw_at_cut_off(&nodes).await;
+        assert_eq!(in_force(), [false, false, false, false, true]);
+        assert_eq!(nodes.cut_off.view().cached_row(&third), None);
+        assert_eq!(nodes.heal().await.len(), 4);
+        assert!(nodes.has(&other));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_pending_token_stays_valid_if_it_was_committed_before_the_removal_of_its_creator() {
+    let nodes = Arc::new(Partition::new().await);
+    let [old, new] = ["old", "new"].map(|name| Key::new(Table::Tokens, &TenantId::default(), name));
+    let successor = add_pending(&nodes, &holder(&nodes, &old).await, &new).await;
+    let queue = metadata_store::Queue::clone(&nodes.cut_off.queue().borrow());
+    nodes.leader.set_other_queues(vec![queue]);
+    assert!(nodes.leader.commit_pending().await.is_empty());
+    nodes.commit(|draft| assert!(draft.remove(&old))).await;
+    withdraw_at_cut_off(&nodes).await;
+    assert_eq!(recheck_at_cut_off(&nodes, &successor, true).await, Ok(()));
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_node_that_has_not_got_a_token_yet_does_not_report_its_removal() {
     let (nodes, token) = (Partition::new().await, key(Table::Tokens, "new"));
