@@ -265,6 +265,45 @@ fn bans_and_tokens_work_without_a_quorum_and_through_a_recovery() -> io::Result<
     a_ban_holds_while_a_replica_is_replaced(&mut cluster)
 }
 
+#[test]
+fn two_nodes_without_quorum_refuse_a_removed_token_and_its_successor_if_one_knows_of_the_removal() -> io::Result<()> {
+    let (net, scratch) = (Net::loopback(5), TempDir::new()?);
+    let mut cluster = Cluster::prepare(&net, ClusterSetup::of(5)?, scratch.path())?;
+    cluster.want_voters(5);
+    cluster.launch_all(LIMIT)?;
+    wait_until("the tables take a change", LIMIT, || {
+        Ok(cluster.run(0, &["ban", "add", "client", "probe", "--require-commit"])?.0 == Some(0))
+    })?;
+    let leader = cluster.wait_leader("dist", LIMIT)?;
+    let [stale, informed, third, fourth] = [1, 2, 3, 4].map(|offset| (leader + offset) % 5);
+    let old = Api::of(&cluster, stale).add_token("old", None)?;
+    // A later entry puts the commit of the token on the node's disk.
+    Api::of(&cluster, stale).commit("POST /api/v1/bans", &ban("later"))?;
+    cluster.kill(stale)?;
+    Api::of(&cluster, informed).commit("DELETE /api/v1/tokens/old", &Value::Null)?;
+    for node in [leader, third, fourth] {
+        cluster.kill(node)?;
+    }
+    cluster.stop(informed)?;
+    cluster.launch(stale)?;
+    assert_eq!(old.first_response("tokens")?.0, 200);
+    let made = old.change("POST /api/v1/tokens", &json!({"name": "second", "role": "administer"}), false)?;
+    let second = Api { token: made["token"].as_str().unwrap_or_default().to_owned(), ..old.clone() };
+    assert_eq!(second.get("tokens")?.0, 200);
+    old.change("POST /api/v1/bans", &ban("victim"), false)?;
+
+    cluster.resume(informed)?;
+    let own = Api::of(&cluster, stale);
+    wait_until("the pending ban ends", LIMIT, || {
+        let (status, bans) = own.get("bans")?;
+        Ok(status == 200 && !bans.contains("victim"))
+    })?;
+    assert_eq!(second.get("tokens")?.0, 401);
+    let (status, text) = old.ask("POST /api/v1/tokens", &json!({"name": "third", "role": "administer"}))?;
+    assert_eq!(status, 401, "{text}");
+    own.change("POST /api/v1/bans", &ban("thief"), false).map(drop)
+}
+
 fn a_tenant_at_its_limits_hinders_nobody(operator: &Api, acme: &Api) -> io::Result<()> {
     let other = operator.add_token("portal", Some("other"))?;
     let limits = json!({"MaxUsers": 1, "MaxBans": 1, "MaxApiTokens": 2});
