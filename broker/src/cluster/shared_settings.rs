@@ -13,7 +13,7 @@ use base_cluster::{Cluster, MemberState};
 use base_types::NodeId;
 use bytes::Bytes;
 use serde_json::{Map, Value, json};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -261,16 +261,17 @@ impl SharedSettings {
     /// # Errors
     /// Fails if the change was not written on this node, or not confirmed by all live nodes.
     pub(crate) async fn set(&self, key: &str, value: Value) -> Result<(), AgreeError> {
-        self.set_all(vec![(key.to_owned(), value)]).await
+        self.set_all(vec![(key.to_owned(), value)]).await.map(drop)
     }
 
-    /// Changes several settings on all live nodes. The value null removes a setting.
+    /// Changes several settings on all live nodes. The value null removes a setting. Returns the nodes that have
+    /// confirmed the change.
     ///
     /// # Errors
     /// Fails like [`Self::set`].
-    pub(crate) async fn set_all(&self, settings: Vec<(String, Value)>) -> Result<(), AgreeError> {
+    pub(crate) async fn set_all(&self, settings: Vec<(String, Value)>) -> Result<BTreeSet<NodeId>, AgreeError> {
         if settings.is_empty() {
-            return Ok(());
+            return Ok(BTreeSet::new());
         }
         let new = settings.into_iter().map(|(key, value)| {
             let version = (now_millis().max(self.get(&key).version.0 + 1), self.me);
@@ -295,10 +296,12 @@ impl SharedSettings {
     }
 
     /// Waits until all live nodes of this cluster have confirmed these versions of settings by gossip, or newer ones.
-    async fn confirmed(&self, versions: &[(String, (u64, NodeId))]) -> Result<(), AgreeError> {
-        let Some(cluster) = &self.cluster else { return Ok(()) };
+    /// Returns these nodes.
+    async fn confirmed(&self, versions: &[(String, (u64, NodeId))]) -> Result<BTreeSet<NodeId>, AgreeError> {
+        let Some(cluster) = &self.cluster else { return Ok(BTreeSet::new()) };
         let mut facts = cluster.facts();
-        let missing = |owner: Owner| {
+        // Returns the nodes that have confirmed, and the addresses of those that still have to.
+        let survey = |owner: Owner| {
             let (members, facts) = (cluster.members().borrow().clone(), cluster.facts().borrow().clone());
             let lineages = Lineages::of(cluster);
             let has_all = |settings: &Settings| {
@@ -310,23 +313,30 @@ impl SharedSettings {
             // A node of an earlier release does not share these settings, so the change does not wait for it.
             let shared = |node| facts.get(node, self.name).and_then(|bytes| decode(bytes));
             let live = members.nodes.values().filter(|member| matches!(member.state, MemberState::Alive));
-            let is_late =
-                |node| shared(node).is_some_and(|it| owner.waits_for(&it.peer(node, &lineages)) && !has_all(&it));
-            let late = live.filter(|member| is_late(member.run.node));
-            late.map(|member| member.addr.to_string()).collect::<Vec<_>>()
+            let (mut confirmed, mut late) = (BTreeSet::new(), Vec::new());
+            for member in live {
+                let node = member.run.node;
+                match shared(node).filter(|it| owner.waits_for(&it.peer(node, &lineages))) {
+                    Some(settings) if has_all(&settings) => _ = confirmed.insert(node),
+                    Some(_) => late.push(member.addr.to_string()),
+                    None => {}
+                }
+            }
+            (confirmed, late)
         };
         let all = async {
-            while !missing(self.owner().await).is_empty() {
-                if facts.changed().await.is_err() {
-                    return;
+            loop {
+                let (confirmed, late) = survey(self.owner().await);
+                if late.is_empty() || facts.changed().await.is_err() {
+                    return confirmed;
                 }
             }
         };
-        if timeout(CONFIRMED_WITHIN, all).await.is_err() {
-            return Err(AgreeError::Unconfirmed(missing(self.owner().await).join(", ")));
-        }
+        let Ok(confirmed) = timeout(CONFIRMED_WITHIN, all).await else {
+            return Err(AgreeError::Unconfirmed(survey(self.owner().await).1.join(", ")));
+        };
         let is_in_force = |(key, version): &(String, _)| self.get(key).version == *version;
-        if versions.iter().all(is_in_force) { Ok(()) } else { Err(AgreeError::Conflict) }
+        if versions.iter().all(is_in_force) { Ok(confirmed) } else { Err(AgreeError::Conflict) }
     }
 
     async fn owner(&self) -> Owner {

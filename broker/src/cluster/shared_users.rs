@@ -229,11 +229,11 @@ impl SharedUsers {
         }
     }
 
-    /// Changes users on all live nodes. The value null removes a user.
+    /// Changes users on all live nodes. The value null removes a user. Returns the other nodes that have confirmed it.
     ///
     /// # Errors
     /// Fails if the change was not written on this node, or not confirmed by all live nodes.
-    pub(crate) async fn change(&self, users: &[(String, Value)]) -> Result<(), AgreeError> {
+    pub(crate) async fn change(&self, users: &[(String, Value)]) -> Result<BTreeSet<NodeId>, AgreeError> {
         let before = self.users.borrow().clone();
         let change = |(name, account): &(String, Value)| {
             let at = now_millis().max(before.version(name).map_or(0, |(at, _)| at + 1));
@@ -253,15 +253,15 @@ impl SharedUsers {
             )));
         }
         let written = self.apply(changes.clone()).await;
-        self.tell_others(&changes).await?;
+        let confirmed = self.tell_others(&changes).await?;
         written.map_err(|error| AgreeError::Write { path: self.folder.clone(), error })?;
         let is_mine =
             |change: &UserChange| self.users.borrow().version(&change.name).is_none_or(|it| it == change.version);
-        if changes.iter().all(is_mine) { Ok(()) } else { Err(AgreeError::Conflict) }
+        if changes.iter().all(is_mine) { Ok(confirmed) } else { Err(AgreeError::Conflict) }
     }
 
-    async fn tell_others(&self, changes: &[UserChange]) -> Result<(), AgreeError> {
-        let Some(cluster) = &self.cluster else { return Ok(()) };
+    async fn tell_others(&self, changes: &[UserChange]) -> Result<BTreeSet<NodeId>, AgreeError> {
+        let Some(cluster) = &self.cluster else { return Ok(BTreeSet::new()) };
         let request = Request::Change(changes.to_vec());
         let (start, mut confirmed) = (Instant::now(), BTreeSet::new());
         loop {
@@ -288,7 +288,7 @@ impl SharedUsers {
                 }
             }
             if late.is_empty() {
-                return Ok(());
+                return Ok(confirmed);
             }
             if start.elapsed() >= CONFIRMED_WITHIN {
                 return Err(AgreeError::Unconfirmed(late.join(", ")));

@@ -3,19 +3,21 @@
 //! They are the interim rows of the view until the tables are imported. So a cluster with older nodes works as before,
 //! and can be rolled back.
 
+use super::STORE;
 use super::released::{expiry_of, key_of, text_of};
 use crate::cluster::shared_settings::{self, Entries};
 use crate::cluster::shared_users::{self, Directory, UserChange};
 use crate::cluster::{AgreeError, SharedSettings, SharedUsers, archive_file};
 use async_trait::async_trait;
 use base_cluster::Cluster;
-use base_kv::Host;
+use base_kv::{Host, ReplicaId};
 use base_rpc::Mesh;
 use base_types::{NodeId, WallMs};
 use futures_util::future::{join, join_all, select_all};
 use metadata_store::{Interim, InterimError, Key, LOG_FORMAT, Row, Store, Table, Version, View};
 use parking_lot::Mutex;
 use serde_json::Value;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -50,6 +52,8 @@ pub(super) struct Gossiped {
     pub(super) damaged: Vec<PathBuf>,
     view: Arc<View>,
     host: Arc<Host>,
+    /// `None` on a node without a cluster.
+    cluster: Option<Cluster>,
     /// The settings and users that the view has.
     shown: Mutex<([Arc<Entries>; SETTINGS.len()], Directory)>,
 }
@@ -68,6 +72,7 @@ impl Gossiped {
             damaged,
             view: Arc::clone(store.view()),
             host: Arc::clone(host),
+            cluster: cluster.clone(),
             shown: Mutex::default(),
         });
         gossiped.show_changes();
@@ -144,28 +149,45 @@ impl Gossiped {
         })
     }
 
-    async fn write_all(&self, rows: &[(Key, Option<String>)]) -> Result<(), AgreeError> {
+    /// Returns whether this node and those that `agrees` accepts are a majority of the route store's voters. Both a
+    /// write and the import need one, so some node takes part in both.
+    pub(super) fn has_majority(&self, agrees: impl Fn(NodeId) -> bool) -> bool {
+        self.cluster.is_none()
+            || self.host.replicas(STORE).iter().any(|own| is_majority(&own.voters, own.replica, &agrees))
+    }
+
+    fn is_live(&self, node: NodeId) -> bool {
+        let Some(cluster) = &self.cluster else { return false };
+        let members = cluster.members().borrow().clone();
+        members.get(node).is_some_and(|member| member.state.is_live())
+    }
+
+    /// Returns, for each part of the change, the nodes that have confirmed it.
+    async fn write_all(&self, rows: &[(Key, Option<String>)]) -> Result<Vec<BTreeSet<NodeId>>, AgreeError> {
         let of = |table: Table| -> Vec<(String, Value)> {
             let json = |value: &Option<String>| value.as_ref().and_then(|it| serde_json::from_str(it).ok());
             let rows = rows.iter().filter(|(key, _)| key.table == table);
             rows.map(|(key, value)| (text_of(key), json(value).unwrap_or_default())).collect()
         };
-        let mut outcome = Ok(());
+        let (mut confirmed, mut failure) = (Vec::new(), None);
         // A part that is in force but not confirmed must not keep the others from being written.
-        let mut record = |written| match written {
+        let mut record = |written: Result<BTreeSet<NodeId>, AgreeError>| match written {
             Err(error @ (AgreeError::Unconfirmed(_) | AgreeError::Write { .. })) => {
-                outcome = Err(error);
+                failure = Some(error);
                 Ok(())
             }
-            written => written,
+            written => written.map(|nodes| confirmed.push(nodes)),
         };
         for (table, settings) in &self.settings {
-            record(settings.set_all(of(*table)).await)?;
+            let changed = of(*table);
+            if !changed.is_empty() {
+                record(settings.set_all(changed).await)?;
+            }
         }
         for some in of(Table::Users).chunks(USERS_PER_CALL) {
             record(self.users.change(some).await)?;
         }
-        outcome
+        failure.map_or(Ok(confirmed), Err)
     }
 }
 
@@ -183,11 +205,20 @@ impl Interim for Gossiped {
         }
         let written = self.write_all(&rows).await;
         self.show_changes();
-        written.map_err(|error| match error {
+        let confirmed = written.map_err(|error| match error {
             AgreeError::TooLarge(_) | AgreeError::Conflict => InterimError::Refused(error.to_string()),
             AgreeError::Write { .. } | AgreeError::Unconfirmed(_) => InterimError::Incomplete(error.to_string()),
-        })
+        })?;
+        if self.has_majority(|node| self.is_live(node) && confirmed.iter().all(|nodes| nodes.contains(&node))) {
+            return Ok(());
+        }
+        Err(InterimError::Incomplete("no majority of the route store's voters has confirmed the change".to_owned()))
     }
+}
+
+/// Returns whether the replica `own` and those on the nodes that `agrees` accepts are a majority of `voters`.
+fn is_majority(voters: &BTreeMap<ReplicaId, NodeId>, own: ReplicaId, agrees: impl Fn(NodeId) -> bool) -> bool {
+    voters.iter().filter(|(replica, node)| **replica == own || agrees(**node)).count() > voters.len() / 2
 }
 
 /// Returns the row with this value, or `None` if the value is null.
@@ -213,4 +244,20 @@ fn mark_damage(file: &Path, is_readable: fn(&[u8]) -> bool) -> bool {
         warn!(%error, "can't rename the damaged file {}; check the disk", file.display());
     }
     true
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_voters_count_for_a_majority() {
+        let suffice = |voters: u64, own: u64, others: &[u64]| {
+            let voters = (1..=voters).map(|node| (ReplicaId::from(node), NodeId(node))).collect();
+            is_majority(&voters, ReplicaId::from(own), |node| others.contains(&node.0))
+        };
+        assert!(suffice(1, 1, &[]) && suffice(3, 1, &[3]) && suffice(3, 4, &[1, 2]));
+        assert!(!suffice(3, 1, &[]) && !suffice(3, 1, &[1, 4, 5]) && !suffice(3, 4, &[1]));
+        assert!(!suffice(4, 1, &[2]) && !suffice(0, 1, &[2]));
+    }
 }

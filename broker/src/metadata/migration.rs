@@ -2,7 +2,8 @@
 //!
 //! 1. A node that writes the new log format no longer changes gossiped rows. It keeps merging those of other nodes, and
 //!    reports their digest.
-//! 2. When all live nodes report the same digest, the leader has every change that was confirmed. It imports its rows.
+//! 2. When all live nodes report the same digest, and include a majority of the voters, the leader has every change that
+//!    such a majority has confirmed. It imports its rows.
 //! 3. Each node that sees the imported tables archives its files.
 //!
 //! A new cluster takes the same steps without any rows.
@@ -126,7 +127,8 @@ impl Metadata {
                 if reported.replace(report) != Some(report) {
                     self.publish_report(report);
                 }
-                let mut obstacle = if is_lost { Some("a file is damaged".to_owned()) } else { self.obstacle(digest) };
+                let mut obstacle =
+                    if is_lost { Some("a file is damaged".to_owned()) } else { self.obstacle(gossiped, digest) };
                 if obstacle.is_none() && self.range.stats().is_some_and(|replica| replica.role == Role::Leader) {
                     match self.store.import().await {
                         Ok(()) => return,
@@ -142,11 +144,16 @@ impl Metadata {
     }
 
     /// Returns the reason why the rows with this digest can't be imported yet.
-    fn obstacle(&self, digest: u64) -> Option<String> {
+    fn obstacle(&self, gossiped: &Gossiped, digest: u64) -> Option<String> {
         let status = &self.membership.as_ref()?.status;
-        let others = self.reports().into_iter().filter(|(_, report)| report.is_none_or(|it| it.digest != digest));
-        let names: Vec<String> = others.map(|(node, _)| status.name_of(node)).collect();
-        (!names.is_empty()).then(|| format!("this node has other users or settings than {}", list(&names)))
+        let reports = self.reports();
+        let others = reports.iter().filter(|(_, report)| report.is_none_or(|it| it.digest != digest));
+        let names: Vec<String> = others.map(|(node, _)| status.name_of(*node)).collect();
+        if !names.is_empty() {
+            return Some(format!("this node has other users or settings than {}", list(&names)));
+        }
+        let has_majority = gossiped.has_majority(|voter| reports.iter().any(|(node, _)| *node == voter));
+        (!has_majority).then(|| "this node gets no gossip from a majority of the route store's voters".to_owned())
     }
 
     /// Refuses clients, and returns true, if a file is damaged and no other node can replace its content. Otherwise a

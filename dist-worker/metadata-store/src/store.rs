@@ -35,6 +35,7 @@ pub trait Interim: Send + Sync {
     fn is_frozen(&self) -> bool;
 
     /// Writes rows on all nodes, or deletes those without a value, and passes them to [`View::set_interim`].
+    /// Succeeds only if a majority of the range's voters has confirmed them, or is in reach if there are no rows.
     async fn write(&self, rows: Vec<(Key, Option<String>)>) -> Result<(), InterimError>;
 }
 
@@ -43,7 +44,7 @@ pub trait Interim: Send + Sync {
 pub enum InterimError {
     /// Nothing was written.
     Refused(String),
-    /// The rows are in force, but not all nodes have stored them.
+    /// The rows are in force, but a live node or a majority of the voters has not confirmed them.
     Incomplete(String),
 }
 
@@ -56,7 +57,7 @@ pub enum Outcome {
     Committed,
     /// The change waits for a quorum in this node's queue.
     Pending(Version),
-    /// [`Interim`] has written the change to all live nodes, which are a quorum.
+    /// [`Interim`] has written the change to all live nodes, which include a majority of the voters.
     Replicated,
     /// The change is in force on this node, but may get lost or be missing elsewhere, for this reason.
     Unconfirmed(String),
@@ -270,7 +271,11 @@ impl Store {
     ) -> Result<Option<Outcome>, ChangeError> {
         if change.txn.writes.is_empty() {
             return match route {
-                Route::Raft | Route::Interim { has_quorum: true, .. } => Ok(Some(Outcome::Unchanged)),
+                Route::Raft => Ok(Some(Outcome::Unchanged)),
+                // The change may repeat one that only this node has.
+                Route::Interim { interim, has_quorum: true } => {
+                    write_interim(&*interim, Vec::new(), author, Outcome::Unchanged).await.map(Some)
+                }
                 _ if author.requires_commit => Err(ChangeError::NoQuorum),
                 _ => Ok(Some(Outcome::Unconfirmed("this node found nothing to change, but has no quorum".to_owned()))),
             };
@@ -294,15 +299,13 @@ impl Store {
             }
             Route::Queue => {}
             Route::Interim { interim, has_quorum } => {
-                return match interim.write(self.view.read_committed(|tables| change.txn.rows(tables))?).await {
-                    Ok(()) if has_quorum => Ok(Some(Outcome::Replicated)),
-                    Ok(()) => Ok(Some(Outcome::Unconfirmed("this node has no quorum".to_owned()))),
-                    Err(InterimError::Refused(why)) => Err(ChangeError::InterimRefused(why)),
-                    Err(InterimError::Incomplete(why)) if author.requires_commit => {
-                        Err(ChangeError::InterimIncomplete(why))
-                    }
-                    Err(InterimError::Incomplete(why)) => Ok(Some(Outcome::Unconfirmed(why))),
+                let rows = self.view.read_committed(|tables| change.txn.rows(tables))?;
+                let outcome = if has_quorum {
+                    Outcome::Replicated
+                } else {
+                    Outcome::Unconfirmed("this node has no quorum".to_owned())
                 };
+                return write_interim(&*interim, rows, author, outcome).await.map(Some);
             }
         }
         let id = change.id();
@@ -331,6 +334,21 @@ impl Store {
         let reply = if from_reserve { self.range.mutate_from_reserve(command) } else { self.range.mutate(command) };
         let reply = timeout(QUORUM_WAIT, reply).await.map_err(|_| MutateError::Unknown)??;
         postcard::from_bytes(&reply).map_err(|_| MutateError::Unknown)
+    }
+}
+
+/// Writes interim rows, and returns `if_confirmed` if the other nodes confirm them.
+async fn write_interim(
+    interim: &dyn Interim,
+    rows: Vec<(Key, Option<String>)>,
+    author: &Author,
+    if_confirmed: Outcome,
+) -> Result<Outcome, ChangeError> {
+    match interim.write(rows).await {
+        Ok(()) => Ok(if_confirmed),
+        Err(InterimError::Refused(why)) => Err(ChangeError::InterimRefused(why)),
+        Err(InterimError::Incomplete(why)) if author.requires_commit => Err(ChangeError::InterimIncomplete(why)),
+        Err(InterimError::Incomplete(why)) => Ok(Outcome::Unconfirmed(why)),
     }
 }
 

@@ -378,6 +378,29 @@ async fn changes_go_to_the_interim_rows_until_these_are_frozen_and_then_wait_for
     assert_eq!(cluster.values(&ann), ["ann+alone+frozen"; 3]);
 }
 
+/// Interim rows that no other node confirms.
+struct Unheard;
+
+#[async_trait]
+impl Interim for Unheard {
+    fn is_frozen(&self) -> bool {
+        false
+    }
+
+    async fn write(&self, _: Vec<(Key, Option<String>)>) -> Result<(), InterimError> {
+        Err(InterimError::Incomplete("no majority".to_owned()))
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_quorum_confirms_no_interim_change_even_if_there_is_nothing_to_write() {
+    let (cluster, ann) = (Cluster::unimported(), ann());
+    cluster.stores[0].set_interim(Some(Arc::new(Unheard)));
+    let unconfirmed = Outcome::Unconfirmed("no majority".to_owned());
+    assert_eq!(cluster.change(0, set(&ann, "ann")).await, unconfirmed);
+    assert_eq!(cluster.change(0, |_: &mut Draft<'_>| {}).await, unconfirmed);
+}
+
 #[test]
 fn replicas_agree_and_the_stored_format_stays() {
     let mut harness = CoprocHarness::new(|| MetadataCoproc::new(Neighbor).0);
