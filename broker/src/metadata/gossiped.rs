@@ -131,6 +131,19 @@ impl Gossiped {
         versions.chain(users.digests()).fold(0, u64::wrapping_add)
     }
 
+    /// Returns the removed rows, each with the time of its removal.
+    pub(super) fn removals(&self) -> Vec<(Key, WallMs)> {
+        let (settings, users) = self.shown.lock().clone();
+        let mut removals = Vec::new();
+        for ((table, _), entries) in self.settings.iter().zip(&settings) {
+            let removed = entries.iter().filter(|(_, entry)| entry.value.is_null());
+            removals.extend(removed.filter_map(|(key, entry)| Some((key_of(*table, key)?, WallMs(entry.version.0)))));
+        }
+        let removed = users.changes_since(&Directory::default()).into_iter().filter(|user| user.account.is_none());
+        removals.extend(removed.filter_map(|user| Some((key_of(Table::Users, &user.name)?, WallMs(user.version.0)))));
+        removals
+    }
+
     /// Stops sharing the rows, and moves their files to the archive. Blocks.
     pub(super) fn archive(&self, Parts { cluster, data_dir, .. }: &Parts) -> io::Result<()> {
         let has_users = !self.users.users().borrow().is_empty() || !self.damaged.is_empty();

@@ -2,9 +2,9 @@
 //!
 //! 1. A node that writes the new log format no longer changes gossiped rows. It keeps merging those of other nodes, and
 //!    reports their digest.
-//! 2. When all live nodes report the same digest, and include a majority of the voters, the leader has every change that
-//!    such a majority has confirmed. It imports its rows.
-//! 3. Each node that sees the imported tables archives its files.
+//! 2. When all live nodes report the same digest, and include a majority of the voters, the leader has every change
+//!    that such a majority has confirmed. It imports its rows.
+//! 3. Each node that sees the imported tables reports the changes that they lack, and archives its files.
 //!
 //! A new cluster takes the same steps without any rows.
 
@@ -12,11 +12,11 @@ use super::Metadata;
 use super::gossiped::{Gossiped, Parts};
 use crate::cluster::peers_of_lineage;
 use base_kv::Role;
-use base_types::NodeId;
+use base_types::{NodeId, WallMs};
 use management::Condition;
-use management::model::Alarm;
+use management::model::{Alarm, EventKind};
 use management::words::{count, list};
-use metadata_store::{Interim, Key, Scope, Table, View};
+use metadata_store::{Interim, Key, Scope, Table, Unavailable, View};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
@@ -33,7 +33,7 @@ const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Time for which a starting node waits for the import, or for the users of other nodes.
 const START_WAIT: Duration = Duration::from_secs(5);
 const ALARM_AFTER: Duration = Duration::from_secs(30);
-/// Maximum number of differing rows that a log message names.
+/// Maximum number of differing rows that an event names.
 const NAMED_MAX: usize = 20;
 const ROWS_PER_READ: usize = 1000;
 
@@ -188,10 +188,22 @@ impl Metadata {
         self.migration.parts.cluster.iter().for_each(|cluster| cluster.retract(KEY));
         // From now on, the view won't fall back to the interim rows.
         self.refresh();
-        let parts = Arc::clone(&self.migration.parts);
+        let (parts, node) = (Arc::clone(&self.migration.parts), Arc::clone(&self.node));
         let archived = base_task::critical("archive of settings").spawn_blocking(move || {
-            log_differences(parts.store.view());
-            parts.store.view().clear_interim();
+            let view = parts.store.view();
+            let written = interim_changes(view);
+            if !written.is_empty() {
+                info!(
+                    rows = written.len(),
+                    "users, tokens and other settings are now in the route store; their files move to archived-settings"
+                );
+            }
+            let changed = |key: &Key| view.read_committed(|tables| Ok(tables.get(key)?.map(|row| row.changed)));
+            for text in differences(&written, &gossiped.removals(), changed) {
+                warn!("{text}");
+                node.events.record_node(node.calendar.wall(), EventKind::Changed, text);
+            }
+            view.clear_interim();
             gossiped.archive(&parts)
         });
         if let Ok(Err(error)) = archived.await {
@@ -200,38 +212,77 @@ impl Metadata {
     }
 }
 
-/// Logs the interim rows that the tables lack. They were removed while this node was down, or never confirmed.
-fn log_differences(view: &View) {
-    let (mut rows, mut differing) = (0, Vec::new());
+/// Returns the keys of the interim rows, each with the time of its last change.
+fn interim_changes(view: &View) -> Vec<(Key, WallMs)> {
+    let mut changes = Vec::new();
     for table in Table::ALL {
         let mut after: Option<Key> = None;
         while let Ok(page) = view.read_interim(|rows| rows.page(&Scope::Table(table), after.as_ref(), ROWS_PER_READ))
             && let Some((last, _)) = page.last()
         {
             after = Some(last.clone());
-            rows += page.len() as u64;
-            for (key, row) in page {
-                let imported = view.read_committed(|tables| tables.get(&key));
-                if imported.is_ok_and(|imported| imported.is_none_or(|imported| imported.changed < row.changed)) {
-                    differing.push(key);
-                }
-            }
+            changes.extend(page.into_iter().map(|(key, row)| (key, row.changed)));
         }
     }
-    if rows > 0 {
-        info!(
-            rows,
-            "users, tokens and other settings are now in the route store; their files move to archived-settings"
-        );
+    changes
+}
+
+/// Describes the written and removed rows of this node that the tables lack. `changed` returns when a row of the tables
+/// was last changed, if it exists.
+///
+/// Such changes are not repeated: the tables have no record of whether a missing row was removed later.
+fn differences(
+    written: &[(Key, WallMs)],
+    removed: &[(Key, WallMs)],
+    changed: impl Fn(&Key) -> Result<Option<WallMs>, Unavailable>,
+) -> Vec<String> {
+    let (mut discarded, mut missing) = (Vec::new(), Vec::new());
+    for ((key, at), exists) in written.iter().map(|it| (it, true)).chain(removed.iter().map(|it| (it, false))) {
+        match changed(key) {
+            Ok(Some(imported)) if imported < *at => discarded.push(key),
+            Ok(None) if exists => missing.push(key),
+            _ => {}
+        }
     }
-    if !differing.is_empty() {
-        let name = |key: &Key| format!("{:?} ({} of {:?})", key.name, key.table.rows_name(), key.tenant.as_str());
-        let names: Vec<String> = differing.iter().take(NAMED_MAX).map(name).collect();
-        warn!(
-            "the cluster does not use {} from this node's files, such as {}; they were removed or never confirmed, so \
-             add them again if they are needed",
-            count(differing.len() as u64, "setting"),
-            names.join(", ")
-        );
+    let name = |key: &&Key| format!("{:?} ({} of {:?})", key.name, key.table.rows_name(), key.tenant.as_str());
+    let names = |keys: &[&Key]| keys.iter().take(NAMED_MAX).map(name).collect::<Vec<_>>().join(", ");
+    let mut texts = Vec::new();
+    if !discarded.is_empty() {
+        texts.push(format!(
+            "discarded the uncommitted removal or change of {}, such as {}, because the upgrade went on without this \
+             node; repeat what is still wanted",
+            count(discarded.len() as u64, "setting"),
+            names(&discarded)
+        ));
+    }
+    if !missing.is_empty() {
+        texts.push(format!(
+            "the cluster does not use {} from this node's files, such as {}; they were removed later, or discarded \
+             because they were never committed, so add them again if they are needed",
+            count(missing.len() as u64, "setting"),
+            names(&missing)
+        ));
+    }
+    texts
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use base_types::TenantId;
+
+    #[test]
+    fn changes_that_the_import_has_missed_are_named() {
+        let at = |name: &str, at| (Key::new(Table::Users, &TenantId::default(), name), WallMs(at));
+        let tables = [at("same", 5), at("edited", 5), at("revived", 5), at("added-again", 9)];
+        let changed = |key: &Key| Ok(tables.iter().find(|(it, _)| it == key).map(|(_, changed)| *changed));
+        let (written, removed) =
+            ([at("same", 5), at("edited", 7), at("added", 7)], [at("revived", 7), at("added-again", 7), at("gone", 7)]);
+        let texts = differences(&written, &removed, changed);
+        let named = |text: &String| {
+            let names = ["same", "edited", "added", "revived", "added-again", "gone"];
+            names.into_iter().filter(|name| text.contains(&format!("{name:?}"))).collect::<Vec<_>>()
+        };
+        assert_eq!(texts.iter().map(named).collect::<Vec<_>>(), [vec!["edited", "revived"], vec!["added"]]);
     }
 }
