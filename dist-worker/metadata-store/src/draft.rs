@@ -68,7 +68,7 @@ impl<'a> Draft<'a> {
         let row = self.peek(key);
         let expect = match &row {
             Some(row) => Expect::Version(row.version),
-            None => Expect::Absent(self.read(|tables| tables.last_removal(key))),
+            None => Expect::Absent(self.read(|tables| tables.removals(key))),
         };
         self.txn.conditions.push((key.clone(), expect));
         row

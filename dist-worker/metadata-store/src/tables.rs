@@ -5,7 +5,7 @@
 //! | rest of the key | value |
 //! | --- | --- |
 //! | `r`, table, tenant, a zero byte, name | [`Row`] |
-//! | `d`, table, slot | [`Version`] of the [last removal](Tables::last_removal) of a row in that slot |
+//! | `d`, table, slot | the last [`Removals`] of rows in that slot |
 //! | `u`, table, tenant or nothing | [`Usage`] of a [`Scope`] |
 //! | `h` | [`Head`], once the import is complete |
 //! | `i` | [`Version`] of the import in progress |
@@ -42,6 +42,17 @@ pub struct Head {
 pub(crate) struct Decision {
     pub(crate) number: u64,
     pub(crate) outcome: Result<(), Refusal>,
+}
+
+/// The last transactions that were to remove a row in a slot.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Removals {
+    /// The last one that found its row.
+    found: Option<Version>,
+    /// The last one since then whose row was absent. It may have overtaken the pending addition of that row, which must
+    /// then fail. It leaves `found` alone, or a node's pending removal would hide that of another node from the
+    /// addition that follows it.
+    missed: Option<Version>,
 }
 
 /// A consistent, read-only view of the tables. All methods fail only if the storage fails or is damaged.
@@ -93,10 +104,10 @@ impl Tables<'_> {
         Ok(self.head()?.filter(|head| has_rows || head.changed != head.imported).map(|head| head.changed))
     }
 
-    /// Returns the last transaction that removed this row, or another one in the same slot. Sharing slots bounds the
-    /// space that removals take, at the price of a rare needless conflict.
-    pub(crate) fn last_removal(self, key: &Key) -> Result<Option<Version>, KvError> {
-        self.load(&removal_key(key))
+    /// Returns the last removals of this row, or of others in the same slot. Sharing slots bounds the space that
+    /// removals take, at the price of a rare needless conflict.
+    pub(crate) fn removals(self, key: &Key) -> Result<Removals, KvError> {
+        Ok(self.load(&removal_key(key))?.unwrap_or_default())
     }
 
     pub(crate) fn decision(self, node: NodeId) -> Result<Option<Decision>, KvError> {
@@ -140,12 +151,14 @@ pub(crate) fn set_row(space: &mut dyn KvSpace, key: &Key, row: Option<&Row>) -> 
     resize(space, key.table, &key.tenant, before, after)
 }
 
-/// Deletes a row if it exists, and records which transaction has done so.
+/// Deletes a row, and records the transaction even if the row is absent.
 pub(crate) fn remove_row(space: &mut dyn KvSpace, key: &Key, by: Version) -> Result<(), KvError> {
     if Tables(space).get(key)?.is_none() {
+        let removals = Removals { missed: Some(by), ..Tables(space).removals(key)? };
+        store(space, &removal_key(key), &removals);
         return Ok(());
     }
-    store(space, &removal_key(key), &by);
+    store(space, &removal_key(key), &Removals { found: Some(by), missed: None });
     set_row(space, key, None)
 }
 

@@ -2,7 +2,7 @@
 //!
 //! These types are in the Raft log: don't reorder their fields or variants.
 
-use crate::tables::{self, Tables};
+use crate::tables::{self, Removals, Tables};
 use crate::{Key, Row, Scope, Table, Usage, Version};
 use base_kv_api::{KvError, KvRead, KvSpace, Overlay, Writes};
 use base_types::WallMs;
@@ -21,9 +21,9 @@ pub(crate) struct Txn {
 /// State that a transaction requires of a row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Expect {
-    /// The row is absent, and this is still its [last removal](Tables::last_removal). Otherwise somebody may have added
-    /// and removed it meanwhile.
-    Absent(Option<Version>),
+    /// The row is absent, and these are still its [last removals](Tables::removals). Otherwise somebody may have
+    /// removed it meanwhile.
+    Absent(Removals),
     Version(Version),
     /// The row is absent, or is still the one that this transaction created. It may have been edited.
     NotRecreated(Version),
@@ -68,7 +68,7 @@ impl Expect {
     fn holds(self, tables: Tables<'_>, key: &Key) -> Result<bool, KvError> {
         let row = tables.get(key)?;
         Ok(match self {
-            Self::Absent(removal) => row.is_none() && tables.last_removal(key)? == removal,
+            Self::Absent(removals) => row.is_none() && tables.removals(key)? == removals,
             Self::Version(version) => row.is_some_and(|row| row.version == version),
             Self::NotRecreated(created) => row.is_none_or(|row| row.created == created),
         })

@@ -149,6 +149,42 @@ async fn a_pending_addition_does_not_revive_a_row_that_was_added_and_removed_mea
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_removal_that_overtakes_the_pending_addition_of_its_row_stands() {
+    let (mut cluster, ann) = (Cluster::start().await, ann());
+    [1, 2].into_iter().for_each(|node| cluster.cut_off(node));
+    cluster.change(1, set(&ann, "ann")).await;
+    cluster.gossip().await;
+    assert!(matches!(cluster.change(2, revoke(&ann)).await, Outcome::Pending(_)));
+    // Node 2 forgets the queue of node 1.
+    cluster.restart(2);
+    assert_eq!(cluster.heal(2).await, [""; 0]);
+    assert_eq!(cluster.heal(1).await, ["\"ann\" has changed in the users meanwhile"]);
+    assert_eq!(cluster.values(&ann), [""; 3]);
+
+    assert_eq!(cluster.change(1, set(&ann, "new")).await, Outcome::Committed);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_addition_after_pending_removals_fails_only_if_the_majority_has_removed_the_row_too() {
+    for removals in [1, 2] {
+        let (cluster, [ann, bob]) = (Cluster::start().await, ["ann", "bob"].map(|it| key(Table::Users, it)));
+        for user in [&ann, &bob] {
+            cluster.change(0, set(user, "old")).await;
+        }
+        cluster.cut_off(2);
+        for user in [&ann, &bob] {
+            for _ in 0..removals {
+                assert!(matches!(cluster.change(2, revoke(user)).await, Outcome::Pending(_)));
+            }
+            cluster.change(2, set(user, "pending")).await;
+        }
+        cluster.change(0, revoke(&ann)).await;
+        assert_eq!(cluster.heal(2).await, ["\"ann\" has changed in the users meanwhile"]);
+        assert_eq!([&ann, &bob].map(|user| cluster.values(user)), [[""; 3], ["pending"; 3]]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_removed_token_changes_nothing_through_a_cut_off_node() {
     let (cluster, token, ann) = (Cluster::start().await, key(Table::Tokens, "leaked"), ann());
     cluster.change(0, set(&token, "hash")).await;
@@ -445,7 +481,7 @@ fn replicas_agree_and_the_stored_format_stays() {
     let removal = Txn { id, at: WallMs(6), conditions: Vec::new(), writes, limits: Vec::new() };
     harness.apply(WallMs(1), Command::Txn(removal).encode());
     let first = harness.space().pairs().map(|(key, value)| (&key[..], &value[..])).next();
-    assert_eq!(first, Some((&b"\x80d\x00\x00\x0c\x68\x53"[..], &b"\x03\x03"[..])));
+    assert_eq!(first, Some((&b"\x80d\x00\x00\x0c\x68\x53"[..], &b"\x01\x03\x03\x00"[..])));
 }
 
 #[tokio::test(start_paused = true)]
