@@ -17,6 +17,7 @@ use mqtt_auth::{
     Rules, UserName, Users, hash_password,
 };
 use mqtt_codec::{Auth, Connect, ConnectProperties, Disconnect, Packet, ReasonCode, Version, Will};
+use mqtt_session::Settings;
 use mqtt_transport::{HandshakeLimit, Kind, ProxyPolicy, Setup};
 use retain_store::RetainConfig;
 use rustix::event::PollFlags;
@@ -360,6 +361,36 @@ async fn a_slow_login_whose_client_has_given_up_does_not_end_its_next_connection
         }
         device.send(Packet::PingReq).await;
         assert_eq!(device.answer().await, Some(Packet::PingResp));
+    }
+}
+
+#[tokio::test]
+async fn a_login_that_waits_for_its_node_is_refused_if_the_settings_change_meanwhile() {
+    let changes = [
+        Settings { mqtt5_enabled: false, ..Settings::default() },
+        Settings { max_last_will_bytes: 1, ..Settings::default() },
+        Settings { node_group: Some("blue".to_owned()), ..Settings::default() },
+        Settings { force_transient: true, ..Settings::default() },
+    ];
+    for settings in changes {
+        let provider = Arc::new(SlowOnce::default());
+        // The login waits only for its node.
+        provider.answer.notify_one();
+        let access = Access::open(AccessConfig::default()).unwrap().with_providers([provider.clone() as _]);
+        let cluster = Cluster::start_with(2, RetainConfig::default(), access).await;
+        let member = &cluster.members[1];
+        member.to_inboxes.is_electing.store(true, Ordering::Relaxed);
+        cluster.skip(Duration::from_secs(1));
+        let connect = with_will(with_password(clean(Version::V5, "c"), "ann", "a"));
+        let mut device = Device::begin(member.at, connect).await;
+        until("the provider has the login", || provider.was_asked.load(Ordering::Relaxed)).await;
+        member.node.shards_have_delivered().await;
+
+        member.node.tenants.configure(&[(TenantId::default(), Arc::new(settings))].into());
+        member.node.recheck_access();
+        member.node.shards_have_delivered().await;
+        member.to_inboxes.is_electing.store(false, Ordering::Relaxed);
+        assert_eq!(reason(&mut device).await, ReasonCode::ServerBusy);
     }
 }
 
