@@ -2,6 +2,7 @@
 //! (`docs/decisions/metadata.md`). The crate `metadata-store` has the tables; this module connects them to gossip, to
 //! the node's conditions, and to the files of earlier releases.
 
+pub(crate) mod enabled;
 mod gossiped;
 pub(crate) mod losses;
 mod migration;

@@ -1,5 +1,6 @@
 //! Names the changes that a recovery has undone, by comparing this node's archives with the current rows.
 
+use super::enabled::{ENABLED, disables};
 use super::{CHECK_INTERVAL, Metadata, STORE};
 use base_kv_api::recovery::{Archive, Fork};
 use base_kv_api::{KvError, ReplicaId};
@@ -34,7 +35,7 @@ impl Findings {
         let (kind, name) = match (key.table, archived.as_deref(), current) {
             // The deletion of a tenant also disables it.
             (Table::Deletions, ..) => return,
-            (Table::Settings, Some("\"false\""), _) if key.name == "Enabled" => {
+            (Table::Settings, Some(value), _) if key.name == ENABLED && disables(value) => {
                 ("re-enabled tenants".to_owned(), format!("{:?}", key.tenant.as_str()))
             }
             (_, None, _) => (format!("revived {rows}"), name_of(key)),
@@ -117,5 +118,14 @@ mod tests {
         let lines = findings.lines();
         assert_eq!(lines[..2], [r#"lost bans: "client/a" of tenant "acme""#, r#"re-enabled tenants: "acme""#]);
         assert!(lines[2].starts_with("revived users: \"0\"") && lines[2].ends_with(" and 2 more"), "{lines:?}");
+    }
+
+    #[test]
+    fn a_tenant_is_named_as_re_enabled_however_false_was_spelled() {
+        for (typed, is_named) in [("False", true), (" FALSE ", true), ("True", false), ("no", false)] {
+            let (mut findings, key) = (Findings::default(), Key::new(Table::Settings, &TenantId::default(), ENABLED));
+            findings.add(&Undone { key, archived: Some(format!("{typed:?}")), current: None });
+            assert_eq!(findings.lines()[0].starts_with("re-enabled tenants"), is_named, "{typed}");
+        }
     }
 }

@@ -5,6 +5,7 @@ use super::Parts;
 use super::census::COUNT_EVERY;
 use super::editor::{DELETED, Editor, REUSED, deletion_of};
 use super::errors::refused;
+use crate::metadata::enabled::{ENABLED, disables};
 use base_cluster::Cluster;
 use base_kv_api::KvError;
 use base_types::{TenantId, WallMs};
@@ -26,7 +27,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
 
-const ENABLED: &str = "Enabled";
 /// Gossip key of [`ForClients`].
 const FOR_CLIENTS: &str = "for-clients";
 
@@ -77,13 +77,13 @@ fn storage_quota(defaults: &Settings, in_file: Option<&Overrides>, set: &Overrid
 
 /// Returns whether an operator has disabled a tenant, and makes the change depend on that.
 pub(crate) fn is_disabled(draft: &mut Draft<'_>, tenant: &TenantId) -> bool {
-    draft.get(&key(tenant, ENABLED)).is_some_and(|row| row.value == r#""false""#)
+    draft.get(&key(tenant, ENABLED)).is_some_and(|row| disables(&row.value))
 }
 
 /// Returns whether a tenant is deleted and still disabled. Deletions are not recorded until the tables are imported.
 fn deletion_stands(tables: Tables<'_>, tenant: &TenantId) -> Result<bool, KvError> {
     let is_recorded = tables.get(&deletion_of(tenant))?.is_some_and(|row| row.value == DELETED);
-    let is_disabled = tables.get(&key(tenant, ENABLED))?.is_some_and(|row| row.value == r#""false""#);
+    let is_disabled = tables.get(&key(tenant, ENABLED))?.is_some_and(|row| disables(&row.value));
     Ok(is_disabled && (is_recorded || tables.head()?.is_none()))
 }
 

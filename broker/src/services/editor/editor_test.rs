@@ -112,6 +112,16 @@ async fn the_token_of_a_disabled_tenant_grants_nothing_through_any_node() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn the_token_of_a_disabled_tenant_grants_nothing_however_false_was_spelled() {
+    let nodes = Partition::new().await;
+    nodes.commit(|draft| draft.put(key(Table::Settings, "Enabled"), r#""False""#.to_owned(), None)).await;
+    let author = Author { tenant: Some(acme()), ..Author::default() };
+    let add = |draft: &mut Draft<'_>| draft.put(key(Table::Users, "extra"), "{}".to_owned(), None);
+    let refused = change(&Editor::new(&nodes.leader, None, author), add).await;
+    assert!(matches!(refused, Err(AskError::Status(StatusCode::FORBIDDEN, _))), "{refused:?}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_pending_revocation_by_a_tenant_is_committed_although_the_tenant_was_disabled() {
     let (nodes, leaked) = (Partition::new().await, key(Table::Tokens, "leaked"));
     nodes.commit(|draft| draft.put(leaked.clone(), "{}".to_owned(), None)).await;
