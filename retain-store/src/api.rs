@@ -25,9 +25,7 @@ pub enum RetainError {
         cause: String,
     },
     /// It is unknown whether the change was committed.
-    #[error(
-        "the Raft group did not answer in time, so it is unknown whether the change of the retained message was committed"
-    )]
+    #[error("the retained message store did not answer in time, so it is unknown whether the request was committed")]
     Unknown,
     /// The tenant already has the maximum number of retained topics.
     #[error("the tenant already has {limit} topics with a retained message, which is its limit")]
