@@ -15,6 +15,7 @@ mod maintenance;
 mod merge;
 mod names;
 mod operator;
+mod pending;
 mod regions;
 mod removed_tokens;
 mod revivals;

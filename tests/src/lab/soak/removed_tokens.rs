@@ -77,7 +77,7 @@ fn add_token(site: &mut Site<'_>, api: SocketAddr, name: &str, query: &str) -> i
 }
 
 /// Removes the token with this name and query.
-fn remove_token(site: &mut Site<'_>, token: String) -> io::Result<()> {
+pub(super) fn remove_token(site: &mut Site<'_>, token: String) -> io::Result<()> {
     site.retry(move |_, api| match request(api, &format!("DELETE /api/v1/tokens/{token}"), &Value::Null) {
         // An earlier attempt has removed the token.
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),

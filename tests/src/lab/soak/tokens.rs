@@ -64,7 +64,7 @@ pub(super) fn delete_disabled_tenant(site: &mut Site<'_>) -> io::Result<()> {
 }
 
 /// Adds a token for the whole cluster, and returns its `Authorization` header once the node at `api` accepts it.
-fn add_token(site: &mut Site<'_>, name: &str, api: SocketAddr) -> io::Result<String> {
+pub(super) fn add_token(site: &mut Site<'_>, name: &str, api: SocketAddr) -> io::Result<String> {
     let added = ask(site, "POST /api/v1/tokens".to_owned(), json!({"name": name, "role": "administer"}))?;
     let bearer = format!("Bearer {}", added["token"].as_str().unwrap_or_default());
     site.retry(move |_, _| {

@@ -128,12 +128,12 @@ pub(super) fn change_at_recovered_node(site: &mut Site<'_>, change: Change) -> i
 }
 
 /// Sets the number of voters of the route store. An empty `count` restores the configured one.
-fn set_route_voters(site: &mut Site<'_>, count: &str) -> io::Result<()> {
+pub(super) fn set_route_voters(site: &mut Site<'_>, count: &str) -> io::Result<()> {
     site.insist(&["balancer", "set", "ReplicaCntBalancer", &format!("votersPerRange={count}"), "--store", "dist"])
 }
 
 /// Leaves the route store a single voter, and returns its node.
-fn keep_one_route_voter(site: &mut Site<'_>) -> io::Result<usize> {
+pub(super) fn keep_one_route_voter(site: &mut Site<'_>) -> io::Result<usize> {
     set_route_voters(site, "1")?;
     let mut voter = 0;
     site.until(TIMEOUT, |site| {

@@ -1,0 +1,96 @@
+//! Changes access at two nodes that reach each other, while the only voter of the route store is down. A node may
+//! refuse any change, but a pending one must not outlive a removal. `RecoveryBalancer` must not be in use.
+
+use super::access::SPREADS;
+use super::faults::FaultKind;
+use super::removed_tokens::remove_token;
+use super::site::{Site, TIMEOUT};
+use super::streams::until_replicated;
+use super::tokens::add_token;
+use super::undone::{keep_one_route_voter, set_route_voters};
+use crate::http;
+use crate::lab::findings::Breach;
+use serde_json::{Value, json};
+use std::io;
+
+const READ: &str = "GET /api/v1/bans";
+
+/// Lets a removed token add another one at a node that has missed the removal, but reaches a node that knows of it.
+pub(super) fn add_with_removed_token(site: &mut Site<'_>) -> io::Result<()> {
+    let (name, [voter, stale, _]) = (site.fresh_name(), draw_roles(site)?);
+    let api = site.cluster.api(stale);
+    let removed = add_token(site, &name, api)?;
+    site.strike(FaultKind::Isolation, stale, TIMEOUT)?;
+    remove_token(site, format!("{name}?requireCommit=true"))?;
+    until_replicated(site)?;
+    crash(site, voter)?;
+    site.end_fault()?;
+    site.require(Breach::Access, TIMEOUT, |site| {
+        Ok(reads(site, stale, &removed)?.then(|| "a removed token reads, although a peer knows better".to_owned()))
+    })?;
+    // A node does not wait for a slow peer. So this fails only if each attempt succeeds, and the peer keeps responding.
+    let mut added = Vec::new();
+    site.require(Breach::Access, SPREADS, |site| {
+        let Some(new) = new_token(site, stale, &removed, &format!("{name}-{}", added.len()))? else { return Ok(None) };
+        let is_wrong = reads(site, stale, &new)? && !reads(site, stale, &removed)?;
+        added.push(new);
+        Ok(is_wrong.then(|| "a token that is refused can add one that works".to_owned()))
+    })?;
+    site.note(format!("  the removed token has added {} tokens", added.len()));
+    site.launch(voter)?;
+    restore_voters(site)?;
+    added.iter().try_for_each(|token| require_refused(site, token, "a token that a removed one has added"))
+}
+
+/// Leaves the route store a single voter. Returns its node, and two others.
+fn draw_roles(site: &mut Site<'_>) -> io::Result<[usize; 3]> {
+    let voter = keep_one_route_voter(site)?;
+    let mut others = site.draw_members(usize::MAX).into_iter().filter(|node| *node != voter);
+    let (first, second) =
+        others.next().zip(others.next()).ok_or_else(|| io::Error::other("there are too few nodes"))?;
+    Ok([voter, first, second])
+}
+
+fn restore_voters(site: &mut Site<'_>) -> io::Result<()> {
+    site.load.fault();
+    site.until_ready()?;
+    set_route_voters(site, "")?;
+    site.until_healthy()
+}
+
+fn crash(site: &mut Site<'_>, node: usize) -> io::Result<()> {
+    site.note(format!("  host {} is killed", node + 1));
+    site.load.fault();
+    site.cluster.kill(node)
+}
+
+/// Sends a request to a node once. Returns the response if its status is 200, even if the change is pending.
+fn send(site: &mut Site<'_>, node: usize, bearer: &str, line: &str, body: &Value) -> io::Result<Option<Value>> {
+    let (api, bearer, line) = (site.cluster.api(node), bearer.to_owned(), line.to_owned());
+    let body = if body.is_null() { String::new() } else { body.to_string() };
+    let response =
+        site.beside_clients(2 * TIMEOUT, move || http(api, &line, &[("Authorization", &bearer)], &body, TIMEOUT))?;
+    Ok(response
+        .ok()
+        .filter(|(status, _)| *status == 200)
+        .map(|(_, text)| serde_json::from_str(&text).unwrap_or_default()))
+}
+
+fn reads(site: &mut Site<'_>, node: usize, bearer: &str) -> io::Result<bool> {
+    Ok(send(site, node, bearer, READ, &Value::Null)?.is_some())
+}
+
+/// Adds a token at a node. Returns its `Authorization` header, unless the node refuses.
+fn new_token(site: &mut Site<'_>, node: usize, bearer: &str, name: &str) -> io::Result<Option<String>> {
+    let added = send(site, node, bearer, "POST /api/v1/tokens", &json!({"name": name, "role": "view"}))?;
+    Ok(added.and_then(|added| added["token"].as_str().map(|token| format!("Bearer {token}"))))
+}
+
+/// Checks that no member keeps accepting a token.
+fn require_refused(site: &mut Site<'_>, bearer: &str, what: &str) -> io::Result<()> {
+    site.working().into_iter().try_for_each(|node| {
+        site.require(Breach::Access, SPREADS, |site| {
+            Ok(reads(site, node, bearer)?.then(|| format!("{what} works at host {}", node + 1)))
+        })
+    })
+}
