@@ -231,6 +231,9 @@ pub(super) fn add(site: &mut Site<'_>) -> io::Result<()> {
 
 /// Removes the newest entry of a kind, or adds one if none is left.
 pub(super) fn remove(site: &mut Site<'_>) -> io::Result<()> {
+    if site.step.is("added", "pending") && site.setup.is("balancers", "default") {
+        return site.without_fault(super::pending::remove_pending_additions);
+    }
     let subject = subject(site);
     let is_removable = |it: &&Entry| it.subject == subject && it.exists == Some(true) && !it.name.contains('/');
     let Some(Entry { name, .. }) = site.access.0.iter().rfind(is_removable).cloned() else { return add(site) };

@@ -184,7 +184,7 @@ pub(super) static KINDS: &[Kind] = &[
         &[("store", &["dist", "inbox", "retain"]), ("missed", &["subscription", "departure", "deletion"])],
     ),
     action("add-access", Access, access::add, &[SUBJECT, HOW]),
-    action("remove-access", Access, access::remove, &[SUBJECT, HOW]),
+    action("remove-access", Access, access::remove, &[SUBJECT, ("added", &["committed", "pending"]), HOW]),
     action("change-password", Access, access::change_password, &[("meanwhile", &["nothing", "remove"])]),
     action(
         "reuse-name",

@@ -6,12 +6,16 @@ use super::faults::FaultKind;
 use super::removed_tokens::remove_token;
 use super::site::{Site, TIMEOUT};
 use super::streams::until_replicated;
+use super::tenants::PASSWORD;
 use super::tokens::add_token;
 use super::undone::{keep_one_route_voter, set_route_voters};
-use crate::http;
+use crate::lab::cluster::TOKEN;
 use crate::lab::findings::Breach;
+use crate::wire::{Connect, Level};
+use crate::{Client, http};
 use serde_json::{Value, json};
 use std::io;
+use std::time::{Duration, Instant};
 
 const READ: &str = "GET /api/v1/bans";
 
@@ -40,6 +44,68 @@ pub(super) fn add_with_removed_token(site: &mut Site<'_>) -> io::Result<()> {
     site.launch(voter)?;
     restore_voters(site)?;
     added.iter().try_for_each(|token| require_refused(site, token, "a token that a removed one has added"))
+}
+
+/// Adds a user and a token at one node, and removes them at another. The first node crashes and the second restarts, so
+/// the quorum returns to the removals before it hears of the additions.
+pub(super) fn remove_pending_additions(site: &mut Site<'_>) -> io::Result<()> {
+    let (name, own, [voter, adds, removes]) = (site.fresh_name(), format!("Bearer {TOKEN}"), draw_roles(site)?);
+    crash(site, voter)?;
+    site.until_dead(1)?;
+    // A repeated addition could come after the removal, and would then rightly stay.
+    let user = json!({"name": name, "password": PASSWORD, "isRandom": true});
+    send(site, adds, &own, "POST /api/v1/users", &user)?;
+    let token = new_token(site, adds, &own, &name)?;
+    // The node refuses a removal until it has heard of the addition.
+    let mut remove = |table: &str| {
+        let line = format!("DELETE /api/v1/{table}/{name}");
+        happens(site, SPREADS, |site| Ok(send(site, removes, &own, &line, &Value::Null)?.is_some()))
+    };
+    let (removed_user, removed_token) = (remove("users")?, remove("tokens")?);
+    site.note(format!("  removal of the user accepted: {removed_user}, of the token: {removed_token}"));
+    crash(site, adds)?;
+    crash(site, removes)?;
+    site.launch(removes)?;
+    site.launch(voter)?;
+    // The removals may also stay pending until the last node returns.
+    happens(site, TIMEOUT, |site| Ok(site.cluster.unready(removes).is_none()))?;
+    happens(site, SPREADS, |site| {
+        let status = site.cluster.command_as("status", removes, &["status"])?;
+        Ok(!site.outcome(status)?.1.contains("not committed"))
+    })?;
+    site.launch(adds)?;
+    restore_voters(site)?;
+    until_replicated(site)?;
+    if let Some(token) = token.filter(|_| removed_token) {
+        require_refused(site, &token, "a token that was removed while it was pending")?;
+    }
+    for node in site.working().into_iter().filter(|_| removed_user) {
+        site.require(Breach::Access, SPREADS, |site| {
+            let (mqtt, name) = (site.cluster.mqtt(node), name.clone());
+            let code = site.beside_clients(TIMEOUT, move || {
+                Client::refused(mqtt, &Connect { login: Some((&name, PASSWORD)), ..Connect::clean(Level::V5, &name) })
+            })?;
+            let wrong = || format!("a user that was removed while it was pending logs in at host {}", node + 1);
+            Ok(matches!(code, Ok(0)).then(wrong))
+        })?;
+    }
+    Ok(())
+}
+
+/// Returns whether `condition` becomes true within `limit`.
+fn happens(
+    site: &mut Site<'_>,
+    limit: Duration,
+    mut condition: impl FnMut(&mut Site<'_>) -> io::Result<bool>,
+) -> io::Result<bool> {
+    let start = Instant::now();
+    while start.elapsed() < limit {
+        if condition(site)? {
+            return Ok(true);
+        }
+        site.pass(Duration::from_millis(200))?;
+    }
+    Ok(false)
 }
 
 /// Leaves the route store a single voter. Returns its node, and two others.
