@@ -132,6 +132,14 @@ impl Net {
         }
     }
 
+    /// Sets whether the UDP datagrams between a host and all other hosts are lost. These carry the gossip.
+    pub fn drop_udp(&self, host: usize, drops: bool) {
+        for other in (0..self.hosts).filter(|other| *other != host) {
+            self.set(host, other, |link| link.drops_udp = drops);
+            self.set(other, host, |link| link.drops_udp = drops);
+        }
+    }
+
     /// Delays the packets between all hosts, in each direction.
     pub fn delay(&self, delay: Duration, jitter: Duration) {
         for from in 0..self.hosts {

@@ -22,6 +22,8 @@ pub(super) struct Switch(Arc<Inner>);
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Link {
     pub(super) cut: bool,
+    /// Whether all UDP datagrams are lost.
+    pub(super) drops_udp: bool,
     /// Percentage of frames that are lost.
     pub(super) loss: u8,
     /// Average delay of a frame.
@@ -123,7 +125,10 @@ impl Switch {
         let (link, random) = {
             let mut table = lock(&self.0.table);
             let link = table.links[at];
-            if link.cut || (link.loss > 0 && table.random.below(100) < u64::from(link.loss)) {
+            if link.cut
+                || (link.drops_udp && is_udp(frame))
+                || (link.loss > 0 && table.random.below(100) < u64::from(link.loss))
+            {
                 return;
             }
             (link, table.random.below(1 << 20) as f64 / f64::from(1 << 19))
@@ -177,6 +182,11 @@ fn station(frame: &[u8]) -> Option<usize> {
         [2, 0, 0, 0, 0, port, ..] => Some(usize::from(*port)),
         _ => None,
     }
+}
+
+/// Returns whether a frame has an IPv4 packet with the protocol UDP.
+fn is_udp(frame: &[u8]) -> bool {
+    matches!(frame.get(12..24), Some([8, 0, .., 17]))
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

@@ -250,6 +250,29 @@ pub(super) fn remove(site: &mut Site<'_>) -> io::Result<()> {
     Ok(())
 }
 
+/// Removes the newest user and token, and bans a client, all at one node. The node may refuse to commit these changes.
+pub(super) fn revoke_at(site: &mut Site<'_>, node: usize) -> io::Result<()> {
+    let api = site.cluster.api(node);
+    let commits = |site: &mut Site<'_>, line: String, body: Value| -> io::Result<bool> {
+        let sent = format!("{line}?requireCommit=true");
+        let response = site.beside_clients(TIMEOUT, move || request(api, &sent, &body))?;
+        site.note(format!("  {line} at host {}: {response:?}", node + 1));
+        Ok(response.is_ok())
+    };
+    for (subject, table) in [(Subject::User, "users"), (Subject::Token, "tokens")] {
+        let Some(at) = site.access.0.iter().rposition(|it| it.subject == subject && it.exists == Some(true)) else {
+            continue;
+        };
+        let line = format!("DELETE /api/v1/{table}/{}", site.access.0[at].name);
+        site.access.0[at].exists = commits(site, line, Value::Null)?.then_some(false);
+        site.access.0[at].changed_at = site.load.now();
+    }
+    let name = format!("{}-banned", site.fresh_name());
+    let is_banned = commits(site, "POST /api/v1/bans".to_owned(), json!({"kind": "client", "value": name}))?;
+    site.access.0.push(Entry::new(Subject::Ban, &name, "", is_banned.then_some(true), site.load.now()));
+    Ok(())
+}
+
 /// Changes the passwords of new users, whom a second administrator may remove at the same time.
 pub(super) fn change_password(site: &mut Site<'_>) -> io::Result<()> {
     let delays: &[u64] = if site.step.is("meanwhile", "remove") { &[2, 5, 10, 20, 40] } else { &[0] };

@@ -1,7 +1,8 @@
 //! Upgrades the nodes from an older release, while operators change access and nodes are killed.
 
 use super::access;
-use super::site::Site;
+use super::faults::FaultKind;
+use super::site::{Site, TIMEOUT};
 use super::steps::StepList;
 use std::io;
 use std::path::Path;
@@ -9,6 +10,8 @@ use std::time::Duration;
 
 /// Number of the first step of an upgrade. Steps name their objects by their number, and no list is that long.
 const FIRST_STEP: usize = 1_000;
+/// Time for the nodes to notice that one of them has left or returned. If they take longer, the run only tests less.
+const NOTICED: Duration = Duration::from_secs(12);
 
 /// Upgrades one node and rolls it back, and then upgrades all nodes.
 pub(super) fn play(site: &mut Site<'_>, old: &Path, new: &Path) -> io::Result<()> {
@@ -18,12 +21,18 @@ pub(super) fn play(site: &mut Site<'_>, old: &Path, new: &Path) -> io::Result<()
     access::check(site)?;
     let nodes = site.draw_members(usize::MAX);
     let rollback = [(nodes[0], new), (nodes[0], old)];
+    // `RecoveryBalancer` could fork the history during such a long fault.
+    let cuts_gossip = site.setup.is("link", "gossip-cut") && site.setup.is("balancers", "default");
     for (node, program) in rollback.into_iter().chain(nodes.iter().map(|node| (*node, new))) {
         site.stop(&[node])?;
         change_access(site, &mut number)?;
         site.note(format!("  host {} starts {}", node + 1, program.display()));
         site.cluster.change_program(program.to_owned());
-        site.launch(node)?;
+        if cuts_gossip && nodes.last() == Some(&node) {
+            revoke_before_import(site, node, nodes[0], nodes[1])?;
+        } else {
+            site.launch(node)?;
+        }
         crash(site, node)?;
         access::check(site)?;
     }
@@ -34,6 +43,22 @@ pub(super) fn play(site: &mut Site<'_>, old: &Path, new: &Path) -> io::Result<()
         crash(site, leader)?;
     }
     Ok(())
+}
+
+/// Starts the last node while another one hangs, which delays the import of the users. Meanwhile, a third node loses
+/// only its gossip, and revokes access. The import must not undo what that node reports as committed (P14).
+fn revoke_before_import(site: &mut Site<'_>, last: usize, hangs: usize, revokes: usize) -> io::Result<()> {
+    site.strike(FaultKind::Hang, hangs, TIMEOUT)?;
+    site.launch(last)?;
+    site.pass(NOTICED)?;
+    site.note(format!("  host {} loses its gossip", revokes + 1));
+    site.cluster.net().drop_udp(revokes, true);
+    site.pass(NOTICED)?;
+    access::revoke_at(site, revokes)?;
+    site.end_fault()?;
+    site.pass(NOTICED)?;
+    site.cluster.net().drop_udp(revokes, false);
+    site.until_ready()
 }
 
 /// Kills a node within two seconds, starts it again, and waits until all nodes are ready.
