@@ -223,7 +223,11 @@ impl Nodes {
             Retained(search) => messages::unless_undone(node, || messages::retained(node, tenant, &search)).await,
             TopicLevels { under } =>
                 messages::unless_undone(node, || messages::topic_levels(node, tenant, &under)).await,
-            Publish(message) => messages::publish(node, tenant, message, || editor.check_token()).await?,
+            Publish(message) => {
+                // A message with QoS 0 does not wait for the route store's quorum.
+                editor.check_token_with_peers().await?;
+                messages::publish(node, tenant, message, || editor.check_token()).await?
+            },
             Retain(message) =>
                 messages::retain(node, tenant, message, editor.has_stored_token(), || editor.check_token()).await?,
             DeleteRetained { filter } => messages::delete_retained(node, tenant, &filter).await?,

@@ -301,6 +301,8 @@ fn two_nodes_without_quorum_refuse_a_removed_token_and_its_successor_if_one_know
     assert_eq!(second.get("tokens")?.0, 401);
     let (status, text) = old.ask("POST /api/v1/tokens", &json!({"name": "third", "role": "administer"}))?;
     assert_eq!(status, 401, "{text}");
+    let (status, text) = old.ask("POST /api/v1/publish", &json!({"topic": "t", "payload": "x", "qos": 0}))?;
+    assert_eq!(status, 401, "{text}");
     own.change("POST /api/v1/bans", &ban("thief"), false).map(drop)
 }
 

@@ -49,12 +49,7 @@ impl<'a> Editor<'a> {
         plan: impl Fn(&mut Draft<'_>) -> Result<T, AskError>,
     ) -> Result<T, AskError> {
         // Without a quorum, the change takes effect before a commit checks its token.
-        if let Some((key, version)) = self.author.token.as_ref().filter(|_| !self.store.has_quorum()) {
-            let token = recheck::describe(self.store.view(), key, *version);
-            if Box::pin(recheck::ask_peers(self.store.view(), self.membership, token)).await {
-                return Err(self.explain(ChangeError::TokenRemoved));
-            }
-        }
+        self.check_token_with_peers().await?;
         let confined_to = self.author.tenant.as_ref();
         let plan = move |draft: &mut Draft<'_>| {
             if let Some(tenant) = confined_to
@@ -101,6 +96,17 @@ impl<'a> Editor<'a> {
         let Some((key, version)) = &self.author.token else { return Ok(()) };
         let is_valid = self.store.view().cached_row(key).is_some_and(|row| row.version == *version);
         if is_valid { Ok(()) } else { Err(self.explain(ChangeError::TokenRemoved)) }
+    }
+
+    /// Fails if this node has no quorum, and reaches a node that knows that the author's token has been removed.
+    pub(crate) async fn check_token_with_peers(&self) -> Result<(), AskError> {
+        if let Some((key, version)) = self.author.token.as_ref().filter(|_| !self.store.has_quorum()) {
+            let token = recheck::describe(self.store.view(), key, *version);
+            if Box::pin(recheck::ask_peers(self.store.view(), self.membership, token)).await {
+                return Err(self.explain(ChangeError::TokenRemoved));
+            }
+        }
+        Ok(())
     }
 
     /// Like [`Self::check_token`], but first learns of all committed removals. A node's own tokens need no quorum.
