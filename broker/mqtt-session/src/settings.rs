@@ -76,6 +76,11 @@ impl Settings {
     pub fn updated(&self, new: &Self) -> Self {
         let queue = self.queue_limits().updated(new.queue_limits());
         Self {
+            mqtt3_enabled: self.mqtt3_enabled,
+            mqtt4_enabled: self.mqtt4_enabled,
+            mqtt5_enabled: self.mqtt5_enabled,
+            node_group: self.node_group.clone(),
+            max_last_will_bytes: self.max_last_will_bytes,
             max_keep_alive_seconds: self.max_keep_alive_seconds,
             min_keep_alive_seconds: self.min_keep_alive_seconds,
             max_silence_seconds: self.max_silence_seconds,

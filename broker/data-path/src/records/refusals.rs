@@ -58,7 +58,7 @@ pub(crate) enum Reason {
     DamagedDeletion,
     /// The client has logged in after a deletion of its tenant that is now lost or undone.
     LostDeletion,
-    /// The settings of the client's tenant have changed since the authentication.
+    /// Settings that a connection keeps from its CONNECT have changed since the authentication.
     SettingsChanged,
     /// Other nodes serve the tenant of the client.
     OtherGroup,

@@ -179,14 +179,14 @@ impl Conn {
         now.saturating_duration_since(start) > CLIENT_TIMEOUT && self.is_closed_by_client()
     }
 
-    /// Returns whether any setting of the tenant has changed since the authentication. Call it only before the client
-    /// id is claimed: from then on, the connection's settings are [updated](Settings::updated).
+    /// Returns whether the tenant has changed a setting that this connection [would keep](Settings::updated).
     pub(super) fn has_outdated_settings(&self) -> bool {
         let (own, current) = (self.session.settings(), self.identity.tenant.settings());
         if self.identity.bridge.is_some() {
-            return *own != *for_bridge(&current);
+            let current = for_bridge(&current);
+            return own.updated(&current) != *current;
         }
-        !std::ptr::eq(own, &**current) && *own != **current
+        !std::ptr::eq(own, &**current) && own.updated(&current) != **current
     }
 }
 

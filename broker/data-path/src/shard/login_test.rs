@@ -365,7 +365,7 @@ async fn a_slow_login_whose_client_has_given_up_does_not_end_its_next_connection
 }
 
 #[tokio::test]
-async fn a_login_that_waits_for_its_node_is_refused_if_the_settings_change_meanwhile() {
+async fn a_login_that_waits_for_its_node_is_refused_if_a_setting_for_connect_changes_meanwhile() {
     let changes = [
         Settings { mqtt5_enabled: false, ..Settings::default() },
         Settings { max_last_will_bytes: 1, ..Settings::default() },

@@ -21,8 +21,7 @@ impl Shard {
     pub(super) fn update_settings(&self, shared: &Rc<RefCell<Conn>>, known: &mut UpdatedSettings) {
         let conn = &mut *shared.borrow_mut();
         let (old, current) = (conn.session.settings(), conn.identity.tenant.settings());
-        // Until its claim, a connection keeps the settings that its CONNECT was checked with, so that a change shows.
-        if !conn.identity.is_claimed || std::ptr::eq(old, &**current) {
+        if !conn.identity.is_logged_in() || std::ptr::eq(old, &**current) {
             return;
         }
         let new =
