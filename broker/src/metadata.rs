@@ -12,7 +12,6 @@ pub(crate) mod undone;
 mod users;
 
 use crate::cluster::Membership;
-use crate::services::recheck;
 use base_kv::{Host, Range};
 use base_rpc::Mesh;
 use base_task::service;
@@ -167,14 +166,10 @@ impl Metadata {
             let has_pending = !queue.borrow_and_update().changes().is_empty() || !self.store.pending().is_empty();
             let may_lack_quorum = !self.store.has_quorum() || self.range.stats().is_none_or(|it| it.unready.is_some());
             if is_behind || has_pending || may_lack_quorum {
-                let has_quorum = self.store.catch_up().await;
-                if has_quorum && has_pending {
+                if self.store.catch_up().await && has_pending {
                     self.commit_pending().await;
                 }
                 self.has_tried.send_if_modified(|has_tried| !std::mem::replace(has_tried, true));
-                if !has_quorum && let Some(membership) = &self.membership {
-                    recheck::withdraw_void(self.view(), &*membership.rpc, &recheck::others(membership)).await;
-                }
             }
             is_behind = tokio::select! {
                 () = self.fell_behind.notified() => true,

@@ -166,6 +166,8 @@ impl Nodes {
         if let Some(membership) = &nodes.membership {
             let names = Arc::clone(&membership.status.names);
             service("node names", stop, names.follow(membership.cluster.clone(), nodes.logs.clone(), stop.clone()));
+            let store = Arc::clone(&nodes.metadata.store);
+            service("pending tokens", stop, recheck::watch_pending(store, Arc::clone(membership), stop.clone()));
             membership.rpc.serve(Service::ADMIN, Arc::new(Answering(Arc::clone(&nodes))));
         }
         service("alarm events", stop, Arc::clone(&nodes).watch_alarms(stop.clone()));

@@ -13,15 +13,19 @@ use management::AskError;
 use management::ask::{self, StoredToken};
 use metadata_store::{Author, ChangeError, Key, Store, Table, Version, View};
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 use telemetry::Caller;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
 /// Maximum wait for a quorum, before the other nodes are asked about a token for the whole cluster.
 const QUORUM_WAIT: Duration = Duration::from_millis(500);
 /// Maximum wait for their responses.
 const PEER_WAIT: Duration = Duration::from_secs(1);
+/// Pause between two questions about the tokens of pending changes.
+const ASK_EVERY: Duration = Duration::from_secs(2);
 
 /// Fails if the author's token was removed before the call. The token of a tenant needs a quorum (P13). For other
 /// tokens, `ask_peers` stands in for a missing quorum, and returns whether another node knows of the removal.
@@ -64,9 +68,18 @@ pub(crate) async fn ask_peers(view: &View, membership: Option<&Membership>, toke
 
 /// Returns the nodes to ask. Those that count as dead are among them, because data from them can arrive before gossip
 /// reports their return.
-pub(crate) fn others(membership: &Membership) -> Vec<NodeId> {
+fn others(membership: &Membership) -> Vec<NodeId> {
     let members = membership.cluster.members().borrow().clone();
     members.nodes.values().map(|it| it.run.node).filter(|node| *node != members.me).collect()
+}
+
+/// Withdraws void changes whenever this node has no quorum, until `stop` is cancelled.
+pub(crate) async fn watch_pending(store: Arc<Store>, membership: Arc<Membership>, stop: CancellationToken) {
+    while stop.run_until_cancelled(sleep(ASK_EVERY)).await.is_some() {
+        if !store.has_quorum() {
+            withdraw_void(store.view(), &*membership.rpc, &others(&membership)).await;
+        }
+    }
 }
 
 /// Takes the pending changes out of force that one of these nodes knows to be void, because their token was removed.
