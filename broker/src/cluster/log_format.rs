@@ -31,7 +31,7 @@ const SWITCH_WAIT: Duration = Duration::from_secs(5);
 const SWITCH_POLL: Duration = Duration::from_millis(100);
 
 /// Returns the Raft log formats that a node has reported by gossip; the oldest format if it has reported none.
-pub(crate) fn published(facts: &Facts, node: NodeId) -> LogFormats {
+pub(super) fn published(facts: &Facts, node: NodeId) -> LogFormats {
     let bytes = facts.get(node, LOG_FORMAT).cloned();
     bytes.and_then(|bytes| LogFormats::decode(bytes).ok()).unwrap_or_default()
 }

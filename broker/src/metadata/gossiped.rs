@@ -7,7 +7,7 @@ use super::STORE;
 use super::released::{expiry_of, key_of, text_of};
 use crate::cluster::shared_settings::{self, Entries};
 use crate::cluster::shared_users::{self, Directory, UserChange};
-use crate::cluster::{AgreeError, SharedSettings, SharedUsers, archive_file, published_log_formats};
+use crate::cluster::{AgreeError, SharedSettings, SharedUsers, archive_file};
 use async_trait::async_trait;
 use base_cluster::Cluster;
 use base_kv::{Host, ReplicaId};
@@ -162,26 +162,11 @@ impl Gossiped {
         })
     }
 
-    /// Returns whether the import may have begun.
-    pub(super) fn is_frozen(&self) -> bool {
-        self.host.log_format().writes() >= LOG_FORMAT
-    }
-
     /// Returns whether this node and those that `agrees` accepts are a majority of the route store's voters. Both a
     /// write and the import need one, so some node takes part in both.
     pub(super) fn has_majority(&self, agrees: impl Fn(NodeId) -> bool) -> bool {
         self.cluster.is_none()
             || self.host.replicas(STORE).iter().any(|own| is_majority(&own.voters, own.replica, &agrees))
-    }
-
-    /// Returns whether this node has a replica, and knows that all nodes with one can read the tables.
-    fn are_all_upgraded(&self) -> bool {
-        let Some(cluster) = &self.cluster else { return true };
-        let facts = cluster.facts().borrow().clone();
-        self.host.replicas(STORE).iter().any(|own| {
-            let mut others = own.voters.iter().chain(&own.learners).filter(|(replica, _)| **replica != own.replica);
-            others.all(|(_, node)| published_log_formats(&facts, *node).reads >= LOG_FORMAT)
-        })
     }
 
     fn is_live(&self, node: NodeId) -> bool {
@@ -221,10 +206,8 @@ impl Gossiped {
 
 #[async_trait]
 impl Interim for Gossiped {
-    /// Older releases know no pending changes. Once all nodes are upgraded, the others may import without this node, so
-    /// it takes only changes that a majority can confirm.
-    fn takes_changes(&self, has_quorum: bool) -> bool {
-        !self.is_frozen() && (has_quorum && self.has_majority(|node| self.is_live(node)) || !self.are_all_upgraded())
+    fn is_frozen(&self) -> bool {
+        self.host.log_format().writes() >= LOG_FORMAT
     }
 
     /// Older releases don't record the deletions of tenants, so these are left out.

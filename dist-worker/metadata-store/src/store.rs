@@ -31,8 +31,8 @@ const PURGED_MAX: usize = 100;
 /// Replicates changes before the tables are imported.
 #[async_trait]
 pub trait Interim: Send + Sync {
-    /// Returns false if the import could miss a write, so that changes have to wait for it.
-    fn takes_changes(&self, has_quorum: bool) -> bool;
+    /// Returns whether the import may have begun, so that a write could be missed.
+    fn is_frozen(&self) -> bool;
 
     /// Writes rows on all nodes, or deletes those without a value, and passes them to [`View::set_interim`].
     /// Succeeds only if a majority of the range's voters has confirmed them, or is in reach if there are no rows.
@@ -231,8 +231,7 @@ impl Store {
         let is_cut_off = !self.has_quorum() && self.view.read_committed(|_| Ok(())).is_ok();
         let has_quorum = self.catch_up_within(if is_cut_off { SHORT_QUORUM_WAIT } else { QUORUM_WAIT }).await;
         let interim = self.interim.lock().clone();
-        if let Some(interim) = interim.filter(|interim| interim.takes_changes(has_quorum) && self.view.head().is_none())
-        {
+        if let Some(interim) = interim.filter(|interim| !interim.is_frozen() && self.view.head().is_none()) {
             return Route::Interim { interim, has_quorum };
         }
         let imported = async {

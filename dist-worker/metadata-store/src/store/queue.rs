@@ -83,9 +83,7 @@ impl Store {
     pub async fn commit_pending(&self) -> Vec<Discarded> {
         let turn = self.take_turn().await;
         let mut discarded = Vec::new();
-        // Before the import, the cluster may not write the log format of transactions yet.
-        let pending = if self.view.head().is_some() { self.pending() } else { Vec::new() };
-        for Pending { what, txn, .. } in pending {
+        for Pending { what, txn, .. } in self.pending() {
             match self.propose(Command::Txn(txn), true).await {
                 Ok(Err(Refusal::NotImported)) | Err(_) => break,
                 // Another node may have been quicker.

@@ -382,8 +382,8 @@ struct Local(Arc<View>, AtomicBool);
 
 #[async_trait]
 impl Interim for Local {
-    fn takes_changes(&self, _: bool) -> bool {
-        !self.1.load(Ordering::Relaxed)
+    fn is_frozen(&self) -> bool {
+        self.1.load(Ordering::Relaxed)
     }
 
     async fn write(&self, rows: Vec<(Key, Option<String>)>) -> Result<(), InterimError> {
@@ -414,13 +414,13 @@ async fn changes_go_to_the_interim_rows_until_these_are_frozen_and_then_wait_for
     assert_eq!(cluster.values(&ann), ["ann+alone+frozen"; 3]);
 }
 
-/// Interim rows that no other node confirms, and that the others may import without this node.
+/// Interim rows that no other node confirms.
 struct Unheard;
 
 #[async_trait]
 impl Interim for Unheard {
-    fn takes_changes(&self, has_quorum: bool) -> bool {
-        has_quorum
+    fn is_frozen(&self) -> bool {
+        false
     }
 
     async fn write(&self, _: Vec<(Key, Option<String>)>) -> Result<(), InterimError> {
@@ -435,21 +435,6 @@ async fn a_quorum_confirms_no_interim_change_even_if_there_is_nothing_to_write()
     let unconfirmed = Outcome::Unconfirmed("no majority".to_owned());
     assert_eq!(cluster.change(0, set(&ann, "ann")).await, unconfirmed);
     assert_eq!(cluster.change(0, |_: &mut Draft<'_>| {}).await, unconfirmed);
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_change_on_a_cut_off_node_survives_an_import_without_that_node() {
-    let (cluster, ann) = (Cluster::unimported(), ann());
-    for store in &cluster.stores {
-        store.view().set_interim(&[(ann.clone(), Some(row("ann")))]);
-    }
-    cluster.stores[0].set_interim(Some(Arc::new(Unheard)));
-    assert!(cluster.stores[0].catch_up().await);
-    cluster.cut_off(0);
-    assert!(matches!(cluster.change(0, edit(&ann, "+alone")).await, Outcome::Pending(_)));
-    cluster.stores[1].import().await.unwrap();
-    assert_eq!(cluster.heal(0).await, [""; 0]);
-    assert_eq!(cluster.values(&ann), ["ann+alone"; 3]);
 }
 
 #[test]
