@@ -274,7 +274,7 @@ impl Store {
                 Route::Raft => Ok(Some(Outcome::Unchanged)),
                 // The change may repeat one that only this node has.
                 Route::Interim { interim, has_quorum: true } => {
-                    write_interim(&*interim, Vec::new(), author, Outcome::Unchanged).await.map(Some)
+                    self.write_interim(&*interim, Vec::new(), author, Outcome::Unchanged).await.map(Some)
                 }
                 _ if author.requires_commit => Err(ChangeError::NoQuorum),
                 _ => Ok(Some(Outcome::Unconfirmed("this node found nothing to change, but has no quorum".to_owned()))),
@@ -305,11 +305,36 @@ impl Store {
                 } else {
                     Outcome::Unconfirmed("this node has no quorum".to_owned())
                 };
-                return write_interim(&*interim, rows, author, outcome).await.map(Some);
+                return self.write_interim(&*interim, rows, author, outcome).await.map(Some);
             }
         }
         let id = change.id();
         self.enqueue(turn, change).await.map(|()| Some(Outcome::Pending(id)))
+    }
+
+    /// Writes interim rows, and returns `if_confirmed` if the other nodes confirm them before the import begins.
+    async fn write_interim(
+        &self,
+        interim: &dyn Interim,
+        rows: Vec<(Key, Option<String>)>,
+        author: &Author,
+        if_confirmed: Outcome,
+    ) -> Result<Outcome, ChangeError> {
+        let why = match interim.write(rows).await {
+            Ok(()) if matches!(if_confirmed, Outcome::Unconfirmed(_)) || self.precedes_import().await => {
+                return Ok(if_confirmed);
+            }
+            Ok(()) => "this node can't confirm that the upgrade includes the change".to_owned(),
+            Err(InterimError::Refused(why)) => return Err(ChangeError::InterimRefused(why)),
+            Err(InterimError::Incomplete(why)) => why,
+        };
+        if author.requires_commit { Err(ChangeError::InterimIncomplete(why)) } else { Ok(Outcome::Unconfirmed(why)) }
+    }
+
+    /// Returns whether a quorum confirms that no import has begun. The import waits for the writes of live nodes, but
+    /// not for those of a node that hangs.
+    async fn precedes_import(&self) -> bool {
+        self.catch_up().await && matches!(self.view.read_committed(|tables| tables.has_begun_import()), Ok(false))
     }
 
     /// Tries a transaction on this node's rows. If it lacks room, lets it delete expired rows first.
@@ -334,21 +359,6 @@ impl Store {
         let reply = if from_reserve { self.range.mutate_from_reserve(command) } else { self.range.mutate(command) };
         let reply = timeout(QUORUM_WAIT, reply).await.map_err(|_| MutateError::Unknown)??;
         postcard::from_bytes(&reply).map_err(|_| MutateError::Unknown)
-    }
-}
-
-/// Writes interim rows, and returns `if_confirmed` if the other nodes confirm them.
-async fn write_interim(
-    interim: &dyn Interim,
-    rows: Vec<(Key, Option<String>)>,
-    author: &Author,
-    if_confirmed: Outcome,
-) -> Result<Outcome, ChangeError> {
-    match interim.write(rows).await {
-        Ok(()) => Ok(if_confirmed),
-        Err(InterimError::Refused(why)) => Err(ChangeError::InterimRefused(why)),
-        Err(InterimError::Incomplete(why)) if author.requires_commit => Err(ChangeError::InterimIncomplete(why)),
-        Err(InterimError::Incomplete(why)) => Ok(Outcome::Unconfirmed(why)),
     }
 }
 

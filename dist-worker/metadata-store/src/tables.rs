@@ -92,6 +92,11 @@ impl Tables<'_> {
         self.load(HEAD)
     }
 
+    /// Returns whether the import is in progress or complete.
+    pub(crate) fn has_begun_import(self) -> Result<bool, KvError> {
+        Ok(self.0.get(IMPORT)?.is_some() || self.head()?.is_some())
+    }
+
     /// Returns whether any table has a row that an operator has set.
     pub fn has_rows(self) -> Result<bool, KvError> {
         let end = [PREFIX, b'r', Table::Losses as u8];

@@ -437,6 +437,35 @@ async fn a_quorum_confirms_no_interim_change_even_if_there_is_nothing_to_write()
     assert_eq!(cluster.change(0, |_: &mut Draft<'_>| {}).await, unconfirmed);
 }
 
+/// Interim rows whose node hangs during a write, between two meetings at the barrier.
+struct Overtaken(tokio::sync::Barrier);
+
+#[async_trait]
+impl Interim for Overtaken {
+    fn is_frozen(&self) -> bool {
+        false
+    }
+
+    async fn write(&self, _: Vec<(Key, Option<String>)>) -> Result<(), InterimError> {
+        self.0.wait().await;
+        self.0.wait().await;
+        Ok(())
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_interim_change_that_the_import_overtakes_is_not_reported_as_committed() {
+    let (cluster, ann, interim) = (Cluster::unimported(), ann(), Arc::new(Overtaken(tokio::sync::Barrier::new(2))));
+    cluster.stores[0].set_interim(Some(interim.clone()));
+    let import = async {
+        interim.0.wait().await;
+        cluster.stores[1].import().await.unwrap();
+        interim.0.wait().await;
+    };
+    let (outcome, ()) = tokio::join!(cluster.change(0, set(&ann, "ann")), import);
+    assert!(matches!(outcome, Outcome::Unconfirmed(_)), "{outcome:?}");
+}
+
 #[test]
 fn replicas_agree_and_the_stored_format_stays() {
     let mut harness = CoprocHarness::new(|| MetadataCoproc::new(Neighbor).0);
