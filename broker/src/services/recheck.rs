@@ -66,7 +66,7 @@ pub(crate) async fn ask_peers(view: &View, membership: Option<&Membership>, toke
     join(ask_nodes(mesh, &nodes, token), withdrawn).await.0
 }
 
-/// Returns the nodes to ask. Those that count as dead are among them, because data from them can arrive before gossip
+/// Returns the nodes to ask, including nodes that count as dead, because data from them can arrive before gossip
 /// reports their return.
 fn others(membership: &Membership) -> Vec<NodeId> {
     let members = membership.cluster.members().borrow().clone();
