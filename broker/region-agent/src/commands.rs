@@ -76,16 +76,16 @@ impl Agent {
         Err(CommandError::Uncommitted("other nodes keep changing the regions".to_owned()))
     }
 
-    /// Lifts the lag limit. This needs no quorum.
+    /// Lifts the lag limit. This needs no quorum. Returns false if there are other nodes, and none has confirmed it.
     ///
     /// # Errors
     /// Fails if this node can't store the record.
-    pub async fn lift_limit(&self, site: &impl Site) -> Result<(), CommandError> {
+    pub async fn lift_limit(&self, site: &impl Site) -> Result<bool, CommandError> {
         self.follow_committed(site).await;
         self.apply(Event::LiftLimit).await?;
         let peers = self.machine.borrow().peers();
-        self.call(peers).await;
-        Ok(())
+        // The reports include that of this node.
+        Ok(peers.is_empty() || self.call(peers).await.len() > 1)
     }
 
     /// Returns the copy with which a promotion of the region would continue, and changes nothing.

@@ -254,6 +254,7 @@ impl Status {
             max_lag_seconds: active.as_ref().and_then(|it| it.max_lag_seconds),
             active: active.map(|it| it.name),
             last_promotion,
+            ..Regions::default()
         }
     }
 

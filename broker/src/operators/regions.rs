@@ -143,7 +143,11 @@ impl Nodes {
             (None, false) => {
                 let lifted = status.active_region.agent.lift_limit(&self.site(status)).await;
                 standby::apply(&self.node, status);
-                lifted.map_err(|error| AskError::Failed(error.to_string()))?;
+                if !lifted.map_err(|error| AskError::Failed(error.to_string()))? {
+                    let why = "the change is not committed: no other node has confirmed it. Repeat it if this node is \
+                               lost before it reaches one";
+                    return Ok(Regions { committed: Some(false), warning: Some(why.to_owned()), ..status.regions() });
+                }
             }
             (Some(_), true) => self.activate(status, Some(active)).await.map_err(not_agreed)?,
             (None, true) => self.activate_despite_lost_nodes(status, active).await?,

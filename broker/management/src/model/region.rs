@@ -19,6 +19,12 @@ pub struct Regions {
     /// The latest promotion by release 0.4.0 or later.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub last_promotion: Option<LastPromotion>,
+    /// `false` if only the asked node has stored the change that this response reports; absent otherwise.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub committed: Option<bool>,
+    /// Explanation for `committed`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub warning: Option<String>,
 }
 
 /// The promotion that began the current term of a cluster.
