@@ -138,8 +138,15 @@ impl<'a> Draft<'a> {
 
     /// Returns the transaction, and whether it is a revocation.
     pub(crate) fn finish(self, author: &Author) -> Result<(Txn, bool), KvError> {
-        let Self { mut txn, is_revocation, grant_conditions, failure, .. } = self;
-        if !is_revocation {
+        let Self { tables, mut txn, is_revocation, grant_conditions, failure, .. } = self;
+        if is_revocation {
+            // It may overwrite a change that is committed meanwhile. Later pending changes must not undo that one.
+            for write in &txn.writes {
+                if let Write::Put { key, .. } | Write::Delete(key) = write {
+                    txn.conditions.push((key.clone(), Expect::Seen(tables.get(key)?.map(|row| row.version))));
+                }
+            }
+        } else {
             txn.conditions.extend(grant_conditions);
         }
         // A tenant can always be disabled or deleted.

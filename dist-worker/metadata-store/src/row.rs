@@ -131,6 +131,13 @@ pub struct Version {
     pub node: NodeId,
 }
 
+impl Version {
+    /// Returns the second version that belongs to this transaction. Nodes skip its number when they hand out ids.
+    pub(crate) fn spare(self) -> Self {
+        Self { number: self.number.saturating_sub(1), ..self }
+    }
+}
+
 /// Content of a row.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Row {

@@ -258,7 +258,8 @@ impl Store {
     fn next_id(&self, tables: Tables<'_>) -> Result<Version, KvError> {
         let decided = tables.decision(self.me)?.map_or(0, |last| last.number);
         self.last_number.fetch_max(decided.max(self.clock.wall().0), Ordering::Relaxed);
-        Ok(Version { number: self.last_number.fetch_add(1, Ordering::Relaxed) + 1, node: self.me })
+        // The number in between is for `Version::spare`.
+        Ok(Version { number: self.last_number.fetch_add(2, Ordering::Relaxed) + 2, node: self.me })
     }
 
     /// Sends a change on its route. Returns `None` if it has to be drafted again.

@@ -27,6 +27,9 @@ pub(crate) enum Expect {
     Version(Version),
     /// The row is absent, or is still the one that this transaction created. It may have been edited.
     NotRecreated(Version),
+    /// Any state will do. But if the row is not as it was seen (`None`: absent), it is written with the transaction's
+    /// [spare version](Version::spare), so that the changes that were drafted on top of this one fail.
+    Seen(Option<Version>),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -71,6 +74,7 @@ impl Expect {
             Self::Absent(removals) => row.is_none() && tables.removals(key)? == removals,
             Self::Version(version) => row.is_some_and(|row| row.version == version),
             Self::NotRecreated(created) => row.is_none_or(|row| row.created == created),
+            Self::Seen(_) => true,
         })
     }
 }
@@ -91,7 +95,9 @@ impl Txn {
             }
         }
         let mut space = Overlay::new(keys);
-        self.writes.iter().try_for_each(|write| self.write(write, &mut space))?;
+        self.writes
+            .iter()
+            .try_for_each(|write| self.write(write, self.version_for(write.key(), Tables(keys))?, &mut space))?;
         for limit @ Limit { scope, max } in &self.limits {
             let (before, after) = (Tables(keys).usage(scope)?, Tables(&space).usage(scope)?);
             if after.rows > max.rows.max(before.rows) || after.bytes > max.bytes.max(before.bytes) {
@@ -101,15 +107,28 @@ impl Txn {
         Ok(Ok(space.into_writes()))
     }
 
-    fn write(&self, write: &Write, space: &mut dyn KvSpace) -> Result<(), KvError> {
+    /// Returns the version with which the transaction writes or deletes a row. See [`Expect::Seen`].
+    fn version_for(&self, key: &Key, before: Tables<'_>) -> Result<Version, KvError> {
+        for (of, expect) in &self.conditions {
+            if let Expect::Seen(seen) = *expect
+                && of == key
+                && before.get(key)?.map(|row| row.version) != seen
+            {
+                return Ok(self.id.spare());
+            }
+        }
+        Ok(self.id)
+    }
+
+    fn write(&self, write: &Write, version: Version, space: &mut dyn KvSpace) -> Result<(), KvError> {
         match write {
             Write::Put { key, value, until } => {
-                let created = Tables(space).get(key)?.map_or(self.id, |row| row.created);
-                let row = Row { version: self.id, created, changed: self.at, until: *until, value: value.clone() };
+                let created = Tables(space).get(key)?.map_or(version, |row| row.created);
+                let row = Row { version, created, changed: self.at, until: *until, value: value.clone() };
                 tables::set_row(space, key, Some(&row))
             }
             Write::Purge(key) if !Tables(space).get(key)?.is_some_and(|row| row.has_expired(self.at)) => Ok(()),
-            Write::Purge(key) | Write::Delete(key) => tables::remove_row(space, key, self.id),
+            Write::Purge(key) | Write::Delete(key) => tables::remove_row(space, key, version),
             Write::Clear(key) => tables::clear(space, key.table, &key.tenant),
         }
     }

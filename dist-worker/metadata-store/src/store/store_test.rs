@@ -120,6 +120,30 @@ async fn a_pending_change_does_not_undo_those_of_the_majority() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_pending_revocation_overrules_the_majority_but_the_changes_that_build_on_it_do_not() {
+    let (cluster, ann) = (Cluster::start().await, ann());
+    let [new, renewed, uncontested] = ["new", "renewed", "uncontested"].map(|it| key(Table::Bans, it));
+    cluster.change(0, set(&ann, "old")).await;
+    cluster.change(0, ban(&renewed, Some(u64::MAX))).await;
+    cluster.cut_off(2);
+    for row in [&new, &renewed, &renewed, &uncontested] {
+        cluster.change(2, ban(row, None)).await;
+    }
+    cluster.change(2, revoke(&ann)).await;
+    for row in [&new, &renewed, &uncontested, &ann] {
+        cluster.change(2, set(row, "granted")).await;
+    }
+    for row in [&new, &renewed, &ann] {
+        cluster.change(0, set(row, "majority")).await;
+    }
+    assert_eq!(cluster.heal(2).await.len(), 3);
+    assert_eq!(
+        [&new, &renewed, &uncontested, &ann].map(|key| cluster.values(key)),
+        [["banned"; 3], ["banned"; 3], ["granted"; 3], [""; 3]]
+    );
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_pending_removal_spares_the_replacement_of_its_row() {
     let (cluster, token) = (Cluster::start().await, key(Table::Tokens, "ci"));
     cluster.change(0, set(&token, "old")).await;
