@@ -116,6 +116,12 @@ pub(super) async fn tokens(InTenant(visitor, management): InTenant, api: Api) ->
 pub(super) async fn change_tokens(api: Api, fields: Fields) -> Result<Next, Problem> {
     let name = fields.get("name");
     match fields.action() {
+        // The login would end before the page could show the new secret.
+        "add" if api.uses_token(name.trim()) => Err(Problem::Conflict(format!(
+            "you are logged in with the token {:?}, so replacing it would lock you out; create a token with another \
+             name, log in with it, and then replace or remove this one",
+            name.trim()
+        ))),
         "add" => {
             let token =
                 json!({ "name": name.trim(), "role": fields.get("role"), "untilMillis": until_millis(&fields)? });

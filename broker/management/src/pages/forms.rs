@@ -4,6 +4,7 @@
 //! headers, so the API checks the role, the tenant and the origin, and writes the audit log.
 
 use super::{Failure, InTenant, address, link, tenant};
+use crate::access::enter;
 use crate::{Management, Problem};
 use axum::Router;
 use axum::body::{Body, Bytes, to_bytes};
@@ -18,6 +19,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use telemetry::{Caller, Role};
 use tower::ServiceExt;
 
 /// Maximum size of a response of the API.
@@ -36,12 +38,14 @@ pub(super) struct Api {
     headers: HeaderMap,
     /// Tenant that the address of the page names.
     tenant: String,
+    /// `None` if the browser has no valid token.
+    caller: Option<Caller>,
 }
 
-impl<S: Sync> FromRequestParts<S> for Api {
+impl FromRequestParts<Arc<Management>> for Api {
     type Rejection = Failure;
 
-    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Failure> {
+    async fn from_request_parts(parts: &mut Parts, management: &Arc<Management>) -> Result<Self, Failure> {
         let (Some(ApiRouter(router)), Some(peer)) = (parts.extensions.get(), parts.extensions.get()) else {
             return Err(Problem::Unavailable("the dashboard can't reach the HTTP API".to_owned()).into());
         };
@@ -49,7 +53,8 @@ impl<S: Sync> FromRequestParts<S> for Api {
         headers.remove(header::CONTENT_LENGTH);
         headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
         let tenant = tenant::named(&parts.uri).unwrap_or_default();
-        Ok(Self { router: Router::clone(router), peer: *peer, headers, tenant })
+        let caller = enter(parts, management, Role::View, None).ok().map(|(caller, _)| caller);
+        Ok(Self { router: Router::clone(router), peer: *peer, headers, tenant, caller })
     }
 }
 
@@ -57,6 +62,13 @@ impl Api {
     /// Sends further requests without the tenant of the page.
     pub(super) fn for_all_tenants(self) -> Self {
         Self { tenant: String::new(), ..self }
+    }
+
+    /// Returns whether the browser uses the stored token that has this name in the tenant of the page.
+    pub(super) fn uses_token(&self, name: &str) -> bool {
+        self.caller.as_ref().is_some_and(|caller| {
+            caller.token_version.is_some() && caller.name == name && (caller.is_confined || self.tenant.is_empty())
+        })
     }
 
     /// Sends a request. `path` has the unescaped segments below `/api/v1`. Parameters with an empty value are omitted.

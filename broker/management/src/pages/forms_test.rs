@@ -87,7 +87,7 @@ impl Tokens for Logins {
 
     fn find_login(&self, login: &str) -> Option<Holder> {
         let (role, tenant) = login.split_once('@').map_or((login, None), |(role, tenant)| (role, Some(tenant.into())));
-        Some(Holder { tenant, ..Holder::of_cluster("eve", Role::named(role)?) })
+        Some(Holder { tenant, version: Some((1, 1)), ..Holder::of_cluster("eve", Role::named(role)?) })
     }
 }
 
@@ -195,6 +195,19 @@ async fn no_form_works_from_another_site_or_without_a_login() {
             assert_eq!((status.as_u16(), changes), (wanted, json!([])), "{login} {origin} {page} {form}");
         }
     }
+}
+
+#[tokio::test]
+async fn the_token_of_the_login_is_not_replaced() {
+    let (dashboard, form) = (Dashboard::new(), "do=add&name=eve+&role=view");
+    for (login, query) in [("administer", ""), ("administer@acme", ""), ("administer@acme", "?tenant=acme")] {
+        let (status, shown, changes) = dashboard.submit(login, OWN, &format!("/ui/tokens{query}"), form).await;
+        assert_eq!((status, changes), (StatusCode::CONFLICT, json!([])), "{login} {query}");
+        assert!(shown.contains("would lock you out"), "{shown}");
+    }
+    // A tenant's token with the same name is another token.
+    let (status, _, changes) = dashboard.submit("administer", OWN, "/ui/tokens?tenant=acme", form).await;
+    assert!(status == StatusCode::OK && changes.to_string().contains("addToken"), "{status} {changes}");
 }
 
 #[tokio::test]
