@@ -51,8 +51,8 @@ use forms::{ApiRouter, Fields, PENDING, Submitted, Typed, get_and_post};
 use std::sync::Arc;
 use telemetry::{Caller, Denied, Role, login_of};
 
-const PENDING_NOTICE: &str = "The change is not committed, because this node has no quorum. It is in force here, and is \
-    committed when the quorum returns. If this node is lost first, repeat the change.";
+const PENDING_NOTICE: &str = "The change is not committed, because no quorum has confirmed it. It is in force here, but \
+    may get lost. Check it when the quorum has returned, and repeat it if necessary.";
 
 /// Returns the HTTP routes of all dashboard pages, and of their scripts and styles. Forms send their requests to `api`.
 pub(crate) fn router(management: Arc<Management>, api: Router) -> Router {
