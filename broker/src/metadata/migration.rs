@@ -16,7 +16,7 @@ use base_types::{NodeId, WallMs};
 use management::Condition;
 use management::model::{Alarm, EventKind};
 use management::words::{count, list};
-use metadata_store::{Interim, Key, Scope, Table, Unavailable, View};
+use metadata_store::{Interim, Key, Row, Scope, Table, Unavailable, View};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
@@ -198,8 +198,8 @@ impl Metadata {
                     "users, tokens and other settings are now in the route store; their files move to archived-settings"
                 );
             }
-            let changed = |key: &Key| view.read_committed(|tables| Ok(tables.get(key)?.map(|row| row.changed)));
-            for text in differences(&written, &gossiped.removals(), changed) {
+            let committed = |key: &Key| view.read_committed(|tables| tables.get(key));
+            for text in differences(&written, &gossiped.removals(), committed) {
                 warn!("{text}");
                 node.events.record_node(node.calendar.wall(), EventKind::Changed, text);
             }
@@ -227,19 +227,19 @@ fn interim_changes(view: &View) -> Vec<(Key, WallMs)> {
     changes
 }
 
-/// Describes the written and removed rows of this node that the tables lack. `changed` returns when a row of the tables
-/// was last changed, if it exists.
+/// Describes the written and removed rows of this node that the tables lack. `committed` reads a row of the tables.
 ///
 /// Such changes are not repeated: the tables have no record of whether a missing row was removed later.
 fn differences(
     written: &[(Key, WallMs)],
     removed: &[(Key, WallMs)],
-    changed: impl Fn(&Key) -> Result<Option<WallMs>, Unavailable>,
+    committed: impl Fn(&Key) -> Result<Option<Row>, Unavailable>,
 ) -> Vec<String> {
     let (mut discarded, mut missing) = (Vec::new(), Vec::new());
     for ((key, at), exists) in written.iter().map(|it| (it, true)).chain(removed.iter().map(|it| (it, false))) {
-        match changed(key) {
-            Ok(Some(imported)) if imported < *at => discarded.push(key),
+        match committed(key) {
+            // A later edit of an imported user, which `user_row` gives the incarnation 0, does not supersede a removal.
+            Ok(Some(row)) if row.changed < *at || !exists && row.created.number == 0 => discarded.push(key),
             Ok(None) if exists => missing.push(key),
             _ => {}
         }
@@ -270,15 +270,29 @@ fn differences(
 mod tests {
     use super::*;
     use base_types::TenantId;
+    use metadata_store::Version;
+
+    fn row(created: u64, changed: WallMs) -> Row {
+        let created = Version { number: created, node: NodeId(0) };
+        Row { version: created, created, changed, until: None, value: String::new() }
+    }
+
+    #[test]
+    fn a_discarded_removal_is_named_although_the_user_was_edited_later() {
+        let bob = [(Key::new(Table::Users, &TenantId::default(), "bob"), WallMs(7))];
+        let edited = |_: &Key| Ok(Some(row(0, WallMs(9))));
+        assert!(differences(&[], &bob, edited).concat().contains(r#""bob""#));
+        assert_eq!(differences(&bob, &[], edited), Vec::<String>::new());
+    }
 
     #[test]
     fn changes_that_the_import_has_missed_are_named() {
         let at = |name: &str, at| (Key::new(Table::Users, &TenantId::default(), name), WallMs(at));
         let tables = [at("same", 5), at("edited", 5), at("revived", 5), at("added-again", 9)];
-        let changed = |key: &Key| Ok(tables.iter().find(|(it, _)| it == key).map(|(_, changed)| *changed));
+        let committed = |key: &Key| Ok(tables.iter().find(|(it, _)| it == key).map(|(_, at)| row(at.0, *at)));
         let (written, removed) =
             ([at("same", 5), at("edited", 7), at("added", 7)], [at("revived", 7), at("added-again", 7), at("gone", 7)]);
-        let texts = differences(&written, &removed, changed);
+        let texts = differences(&written, &removed, committed);
         let named = |text: &String| {
             let names = ["same", "edited", "added", "revived", "added-again", "gone"];
             names.into_iter().filter(|name| text.contains(&format!("{name:?}"))).collect::<Vec<_>>()
