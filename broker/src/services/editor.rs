@@ -101,8 +101,8 @@ impl<'a> Editor<'a> {
     /// Fails if this node has no quorum, and reaches a node that knows that the author's token has been removed.
     pub(crate) async fn check_token_with_peers(&self) -> Result<(), AskError> {
         if let Some((key, version)) = self.author.token.as_ref().filter(|_| !self.store.has_quorum()) {
-            let token = recheck::describe(self.store.view(), key, *version);
-            if Box::pin(recheck::ask_peers(self.store.view(), self.membership, token)).await {
+            let ask_peers = |token| recheck::ask_peers(self.store.view(), self.membership, token);
+            if Box::pin(recheck::learn_removal(self.store.view(), key, *version, ask_peers)).await {
                 return Err(self.explain(ChangeError::TokenRemoved));
             }
         }

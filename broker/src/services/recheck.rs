@@ -12,7 +12,7 @@ use hermod_data_path::delivery::node::Node;
 use management::AskError;
 use management::ask::{self, StoredToken};
 use metadata_store::{Author, ChangeError, Key, Store, Table, Version, View};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 use telemetry::Caller;
@@ -38,10 +38,26 @@ pub(crate) async fn token<F: Future<Output = bool>>(
     let editor = Editor::new(store, None, author);
     let Some((key, version)) = of_cluster else { return editor.confirm_token().await };
     let has_quorum = timeout(QUORUM_WAIT, Box::pin(store.catch_up())).await.unwrap_or(false);
-    if !has_quorum && ask_peers(describe(store.view(), &key, version)).await {
+    if !has_quorum && learn_removal(store.view(), &key, version, ask_peers).await {
         return Err(AskError::Status(StatusCode::UNAUTHORIZED, ChangeError::TokenRemoved.to_string()));
     }
     editor.check_token()
+}
+
+/// Returns whether `ask_peers` reports that a token was removed. It then stays out of force without these peers.
+pub(super) async fn learn_removal<F: Future<Output = bool>>(
+    view: &View,
+    key: &Key,
+    version: Version,
+    ask_peers: impl FnOnce(StoredToken) -> F,
+) -> bool {
+    let is_gone = ask_peers(describe(view, key, version)).await;
+    if is_gone {
+        view.mark_removed(key, version);
+        // If this fails, the view follows once it is available again.
+        drop(view.refresh());
+    }
+    is_gone
 }
 
 /// Fails for the token of a tenant unless the recoveries stand that this node had `recovered` before it confirmed the
@@ -83,21 +99,30 @@ pub(crate) async fn watch_pending(store: Arc<Store>, membership: Arc<Membership>
 }
 
 /// Takes the pending changes out of force that one of these nodes knows to be void, because their token was removed.
+/// That token goes out of force too.
 pub(crate) async fn withdraw_void(view: &View, mesh: &dyn Mesh, nodes: &[NodeId]) {
-    let mut changes = Vec::new();
+    // A change can require several tokens. With one question for each, the answer tells which one was removed.
+    let mut by_token: BTreeMap<(Key, Version), Vec<Version>> = BTreeMap::new();
     for (id, key, version) in view.required_tokens() {
-        changes.push(((id.number, id.node.0), describe(view, &key, version)));
+        by_token.entry((key, version)).or_default().push(id);
     }
-    let mut void = BTreeSet::new();
-    if !changes.is_empty() {
-        let mut answers = Vec::new();
+    let (mut asked, mut answers) = (Vec::new(), Vec::new());
+    for ((key, version), ids) in by_token {
+        let token = describe(view, &key, version);
+        let changes: Vec<_> = ids.into_iter().map(|id| ((id.number, id.node.0), token.clone())).collect();
         for node in nodes {
+            asked.push((key.clone(), version));
             answers.push(timeout(PEER_WAIT, peers::ask(mesh, *node, ask::VoidChanges { changes: changes.clone() })));
         }
-        for answer in join_all(answers).await {
-            if let Ok(Ok(ids)) = answer {
-                void.extend(ids.into_iter().map(version_of));
-            }
+    }
+    let (answers, mut void) = (join_all(answers).await, BTreeSet::new());
+    for ((key, version), answer) in asked.into_iter().zip(answers) {
+        if let Ok(Ok(ids)) = answer
+            && !ids.is_empty()
+        {
+            // This comes first, because a void change may be all that keeps the token out of force.
+            view.mark_removed(&key, version);
+            void.extend(ids.into_iter().map(version_of));
         }
     }
     if !void.is_empty() {

@@ -75,6 +75,8 @@ struct Followers {
     pending: Vec<Txn>,
     /// Those of them that have no effect, because another node has proved that they will be refused.
     void: BTreeSet<Version>,
+    /// Versions of tokens whose removal another node has proved since this node last reached a quorum.
+    removed: BTreeSet<(Key, Version)>,
     /// Whether a refresh has succeeded, so that the watchers know the rows.
     is_loaded: bool,
 }
@@ -206,6 +208,15 @@ impl View {
         self.feed.send(touched);
     }
 
+    /// Takes a version of a token out of force whose removal another node has proved, until this node reaches a quorum
+    /// and so has the removal itself. Call [`Self::refresh`] next.
+    pub fn mark_removed(&self, key: &Key, version: Version) {
+        let mut followers = self.followers.lock();
+        if followers.removed.insert((key.clone(), version)) {
+            self.feed.send(Touched::Keys(BTreeSet::from([key.clone()])));
+        }
+    }
+
     fn moment(&self, tables: Tables<'_>) -> Result<(u64, u64, u64), KvError> {
         let (lineage, epoch) = self.range.lineage().map_or((0, 0), |range| (range.lineage, range.epoch));
         Ok((lineage, epoch, tables.head()?.map_or(0, |head| head.changes)))
@@ -273,6 +284,10 @@ impl View {
     pub(crate) fn trust(&self) {
         if let Ok(position) = self.read_replica(|keys| self.position(keys)) {
             self.layers.write().trusted = Some(position);
+            let mut followers = self.followers.lock();
+            for (key, _) in std::mem::take(&mut followers.removed) {
+                self.feed.send(Touched::Keys(BTreeSet::from([key])));
+            }
         }
     }
 
@@ -361,12 +376,24 @@ impl View {
         let (position, writes, changes) = self.read_base(&self.layers.read_recursive(), |base| {
             let mut writes = Writes::default();
             for txn in followers.honored() {
-                if !Tables(base).has_decided(txn.id)?
-                    && let Ok(more) = txn.effect(&Layer::new(base, &writes))?
-                {
+                if Tables(base).has_decided(txn.id)? {
+                    continue;
+                }
+                // A change may have been committed before a token's removal, or drafted after this node learned of it.
+                let mut effect = txn.effect(&Layer::new(base, &writes))?;
+                if effect.is_err() && !followers.removed.is_empty() {
+                    let mut hidden = writes.clone();
+                    followers.hide_removed(base, &mut hidden)?;
+                    effect = txn.effect(&Layer::new(base, &hidden))?;
+                    if effect.is_ok() {
+                        writes = hidden;
+                    }
+                }
+                if let Ok(more) = effect {
                     writes.absorb(more);
                 }
             }
+            followers.hide_removed(base, &mut writes)?;
             let changes = self.compare(Tables(&Layer::new(base, &writes)), touched)?;
             Ok((self.position(base)?, writes, changes))
         })?;
@@ -419,6 +446,20 @@ impl View {
 impl Followers {
     fn honored(&self) -> impl Iterator<Item = &Txn> {
         self.pending.iter().filter(|txn| !self.void.contains(&txn.id))
+    }
+
+    /// Adds the deletion of the removed tokens to `writes`, which lie on top of `base`.
+    fn hide_removed(&self, base: &dyn KvRead, writes: &mut Writes) -> Result<(), KvError> {
+        let before = Layer::new(base, &*writes);
+        let mut space = Overlay::new(&before);
+        for (key, version) in &self.removed {
+            if Tables(&space).get(key)?.is_some_and(|row| row.version == *version) {
+                tables::set_row(&mut space, key, None)?;
+            }
+        }
+        let deletions = space.into_writes();
+        writes.absorb(deletions);
+        Ok(())
     }
 
     fn announce_users(&self, mut touched: Touched) {

@@ -196,8 +196,9 @@ async fn a_cluster_token_passes_a_recheck_without_quorum_unless_a_reachable_node
     nodes.commit(|draft| _ = draft.remove(&token)).await;
     let is_refused =
         |result: Result<(), AskError>| matches!(result, Err(AskError::Status(StatusCode::UNAUTHORIZED, _)));
-    assert!(is_refused(recheck_at_cut_off(&nodes, &author, true).await));
     assert_eq!(recheck_at_cut_off(&nodes, &author, false).await, Ok(()));
+    assert!(is_refused(recheck_at_cut_off(&nodes, &author, true).await));
+    assert!(is_refused(recheck_at_cut_off(&nodes, &author, false).await), "the node has forgotten the removal");
     nodes.group.release(1);
     assert!(is_refused(recheck_at_cut_off(&nodes, &author, false).await));
 }
@@ -283,6 +284,43 @@ async fn what_a_removed_token_has_left_pending_ends_once_a_reachable_node_knows_
         assert_eq!(nodes.heal().await.len(), 4);
         assert!(nodes.has(&other));
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_removed_token_stays_refused_after_its_own_pending_removal_has_become_void() {
+    let (nodes, old) = (Arc::new(Partition::new().await), Key::new(Table::Tokens, &TenantId::default(), "old"));
+    let author = holder(&nodes, &old).await;
+    let editor = Editor::new(&nodes.cut_off, None, author.clone());
+    change(&editor, |draft| assert!(draft.remove(&old))).await.unwrap();
+    nodes.commit(|draft| assert!(draft.remove(&old))).await;
+    withdraw_at_cut_off(&nodes).await;
+    assert!(nodes.cut_off.view().required_tokens().is_empty(), "the removal is not void");
+    assert_eq!(nodes.cut_off.view().cached_row(&old), None);
+    let read = recheck_at_cut_off(&nodes, &author, false).await;
+    let created = change(&editor, |draft| draft.put(key(Table::Tokens, "new"), "{}".to_owned(), None)).await;
+    for refused in [read, created] {
+        assert!(matches!(refused, Err(AskError::Status(StatusCode::UNAUTHORIZED, _))), "{refused:?}");
+    }
+
+    let namesake = add_pending(&nodes, &Author::default(), &old).await;
+    assert_eq!(recheck_at_cut_off(&nodes, &namesake, false).await, Ok(()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_void_change_leaves_its_author_valid_if_another_token_was_removed() {
+    let nodes = Arc::new(Partition::new().await);
+    let [old, admin] = ["old", "admin"].map(|name| Key::new(Table::Tokens, &TenantId::default(), name));
+    nodes.commit(|draft| draft.put(old.clone(), "{}".to_owned(), None)).await;
+    let editor = Editor::new(&nodes.cut_off, None, holder(&nodes, &admin).await);
+    let changed = change(&editor, |draft| {
+        assert!(draft.get(&old).is_some());
+        draft.put(key(Table::Users, "extra"), "{}".to_owned(), None);
+    });
+    changed.await.unwrap();
+    nodes.commit(|draft| assert!(draft.remove(&old))).await;
+    withdraw_at_cut_off(&nodes).await;
+    assert_eq!(nodes.cut_off.view().cached_row(&old), None);
+    assert_eq!(editor.check_token(), Ok(()));
 }
 
 #[tokio::test(start_paused = true)]
