@@ -226,8 +226,12 @@ impl Nodes {
             TopicLevels { under } =>
                 messages::unless_undone(node, || messages::topic_levels(node, tenant, &under)).await,
             Publish(message) => {
-                // A message with QoS 0 does not wait for the route store's quorum.
-                editor.check_token_with_peers().await?;
+                // Only such a message does not wait for the route store's quorum.
+                if message.qos == 0 && !message.retain {
+                    editor.check_token_with_quorum_or_peers().await?;
+                } else {
+                    editor.check_token_with_peers().await?;
+                }
                 messages::publish(node, tenant, message, || editor.check_token()).await?
             },
             Retain(message) =>

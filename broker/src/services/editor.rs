@@ -100,11 +100,23 @@ impl<'a> Editor<'a> {
 
     /// Fails if this node has no quorum, and reaches a node that knows that the author's token has been removed.
     pub(crate) async fn check_token_with_peers(&self) -> Result<(), AskError> {
-        if let Some((key, version)) = self.author.token.as_ref().filter(|_| !self.store.has_quorum()) {
-            let ask_peers = |token| recheck::ask_peers(self.store.view(), self.membership, token);
-            if Box::pin(recheck::learn_removal(self.store.view(), key, *version, ask_peers)).await {
-                return Err(self.explain(ChangeError::TokenRemoved));
-            }
+        self.check_token_by(false, |token| recheck::ask_peers(self.store.view(), self.membership, token)).await
+    }
+
+    /// Like [`Self::check_token_with_peers`], for a request that would not notice that the quorum has just been lost.
+    pub(crate) async fn check_token_with_quorum_or_peers(&self) -> Result<(), AskError> {
+        self.check_token_by(true, |token| recheck::ask_peers(self.store.view(), self.membership, token)).await
+    }
+
+    async fn check_token_by<F: Future<Output = bool>>(
+        &self,
+        probes_quorum: bool,
+        ask_peers: impl FnOnce(ask::StoredToken) -> F,
+    ) -> Result<(), AskError> {
+        let Some((key, version)) = &self.author.token else { return Ok(()) };
+        let has_quorum = self.store.has_quorum() && (!probes_quorum || recheck::reaches_quorum(self.store).await);
+        if !has_quorum && Box::pin(recheck::learn_removal(self.store.view(), key, *version, ask_peers)).await {
+            return Err(self.explain(ChangeError::TokenRemoved));
         }
         Ok(())
     }

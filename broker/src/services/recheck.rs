@@ -20,7 +20,7 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
-/// Maximum wait for a quorum, before the other nodes are asked about a token for the whole cluster.
+/// Maximum wait for a quorum, before the other nodes are asked about a token.
 const QUORUM_WAIT: Duration = Duration::from_millis(500);
 /// Maximum wait for their responses.
 const PEER_WAIT: Duration = Duration::from_secs(1);
@@ -37,11 +37,15 @@ pub(crate) async fn token<F: Future<Output = bool>>(
     let of_cluster = author.token.clone().filter(|_| author.tenant.is_none());
     let editor = Editor::new(store, None, author);
     let Some((key, version)) = of_cluster else { return editor.confirm_token().await };
-    let has_quorum = timeout(QUORUM_WAIT, Box::pin(store.catch_up())).await.unwrap_or(false);
-    if !has_quorum && learn_removal(store.view(), &key, version, ask_peers).await {
+    if !reaches_quorum(store).await && learn_removal(store.view(), &key, version, ask_peers).await {
         return Err(AskError::Status(StatusCode::UNAUTHORIZED, ChangeError::TokenRemoved.to_string()));
     }
     editor.check_token()
+}
+
+/// Returns whether this node catches up with a quorum within [`QUORUM_WAIT`].
+pub(super) async fn reaches_quorum(store: &Store) -> bool {
+    timeout(QUORUM_WAIT, Box::pin(store.catch_up())).await.unwrap_or(false)
 }
 
 /// Returns whether `ask_peers` reports that a token was removed. It then stays out of force without these peers.

@@ -236,6 +236,34 @@ async fn one_node_reports_a_removed_token_although_others_are_behind_older_silen
     assert!(start.elapsed() < Duration::from_secs(2), "the silent node delays the request");
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_node_that_has_just_lost_its_quorum_asks_its_peers_about_the_token_of_a_message() {
+    for tenant in [TenantId::default(), acme()] {
+        let (nodes, token) = (Partition::new().await, Key::new(Table::Tokens, &tenant, "sender"));
+        let editor = Editor::new(&nodes.cut_off, None, holder(&nodes, &token).await);
+        let ask_peers = |it: ask::StoredToken| std::future::ready(recheck::is_removed(nodes.leader.view(), &it));
+        assert!(nodes.cut_off.has_quorum(), "the node has noticed the loss");
+        nodes.commit(|draft| assert!(draft.remove(&token))).await;
+        let refused = editor.check_token_by(true, ask_peers).await;
+        assert!(matches!(refused, Err(AskError::Status(StatusCode::UNAUTHORIZED, _))), "{refused:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_message_with_a_valid_token_waits_only_if_the_token_is_stored_and_the_quorum_is_lost() {
+    let nodes = Partition::new().await;
+    let stored = Editor::new(&nodes.cut_off, None, holder(&nodes, &key(Table::Tokens, "sender")).await);
+    let (own, start) = (Editor::committing(&nodes.cut_off, None), tokio::time::Instant::now());
+    let report_removal = |_: ask::StoredToken| std::future::ready(true);
+    assert_eq!(own.check_token_by(true, report_removal).await, Ok(()));
+    assert_eq!(start.elapsed(), Duration::ZERO);
+    assert_eq!(stored.check_token_with_quorum_or_peers().await, Ok(()));
+    assert!(start.elapsed() < Duration::from_secs(1));
+
+    assert!(nodes.heal().await.is_empty());
+    assert_eq!(stored.check_token_by(true, report_removal).await, Ok(()), "a node with a quorum asks no peers");
+}
+
 /// Lets the cut-off node ask the other one which of its pending changes are void.
 async fn withdraw_at_cut_off(nodes: &Arc<Partition>) {
     let hub = MemHub::default();
