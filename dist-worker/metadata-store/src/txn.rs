@@ -7,7 +7,7 @@ use crate::{Key, Row, Scope, Table, Usage, Version};
 use base_kv_api::{KvError, KvRead, KvSpace, Overlay, Writes};
 use base_types::WallMs;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Txn {
@@ -94,10 +94,11 @@ impl Txn {
                 return Ok(Err(Refusal::Conflict(key.clone())));
             }
         }
-        let mut space = Overlay::new(keys);
-        self.writes
-            .iter()
-            .try_for_each(|write| self.write(write, self.version_for(write.key(), Tables(keys))?, &mut space))?;
+        let (mut space, overruled) = (Overlay::new(keys), self.overruled(Tables(keys))?);
+        for write in &self.writes {
+            let version = if overruled.contains(write.key()) { self.id.spare() } else { self.id };
+            self.write(write, version, &mut space)?;
+        }
         for limit @ Limit { scope, max } in &self.limits {
             let (before, after) = (Tables(keys).usage(scope)?, Tables(&space).usage(scope)?);
             if after.rows > max.rows.max(before.rows) || after.bytes > max.bytes.max(before.bytes) {
@@ -107,17 +108,17 @@ impl Txn {
         Ok(Ok(space.into_writes()))
     }
 
-    /// Returns the version with which the transaction writes or deletes a row. See [`Expect::Seen`].
-    fn version_for(&self, key: &Key, before: Tables<'_>) -> Result<Version, KvError> {
-        for (of, expect) in &self.conditions {
+    /// Returns the rows that have changed since they were [seen](Expect::Seen).
+    fn overruled(&self, tables: Tables<'_>) -> Result<BTreeSet<&Key>, KvError> {
+        let mut keys = BTreeSet::new();
+        for (key, expect) in &self.conditions {
             if let Expect::Seen(seen) = *expect
-                && of == key
-                && before.get(key)?.map(|row| row.version) != seen
+                && tables.get(key)?.map(|row| row.version) != seen
             {
-                return Ok(self.id.spare());
+                keys.insert(key);
             }
         }
-        Ok(self.id)
+        Ok(keys)
     }
 
     fn write(&self, write: &Write, version: Version, space: &mut dyn KvSpace) -> Result<(), KvError> {
