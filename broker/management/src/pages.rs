@@ -347,8 +347,17 @@ async fn recheck_visitor(State(management): State<Arc<Management>>, request: Req
     }
     match recheck().await {
         Ok(()) => response,
+        // The withheld page would have said that the change before it is in force.
+        Err(problem) if problem.status() == StatusCode::SERVICE_UNAVAILABLE && follows_pending_change(&parts) => {
+            Failure::Problem(Problem::Unavailable(format!("{PENDING_NOTICE} This page can't be shown: {problem}")))
+                .into_response()
+        }
         Err(problem) => kept_out(problem, &parts).into_response(),
     }
+}
+
+fn follows_pending_change(parts: &Parts) -> bool {
+    parts.method.is_safe() && Fields::parse(parts.uri.query().unwrap_or_default().as_bytes()).get("did") == PENDING
 }
 
 /// Returns the failure for a caller who is not let in.

@@ -72,8 +72,8 @@ impl Cluster for Recorder {
         Ok(answer)
     }
 
-    async fn confirm_token(&self, _: &Caller) -> Result<(), AskError> {
-        Ok(())
+    async fn confirm_token(&self, caller: &Caller) -> Result<(), AskError> {
+        if caller.tenant.as_deref() == Some("cut-off") { Err(AskError::Failed("no quorum".into())) } else { Ok(()) }
     }
 }
 
@@ -194,6 +194,19 @@ async fn no_form_works_from_another_site_or_without_a_login() {
             let (status, _, changes) = dashboard.submit(login, origin, &format!("/ui/{page}"), form).await;
             assert_eq!((status.as_u16(), changes), (wanted, json!([])), "{login} {origin} {page} {form}");
         }
+    }
+}
+
+#[tokio::test]
+async fn a_page_that_is_withheld_without_quorum_still_reports_a_pending_change() {
+    for (did, is_reported) in [("pending", true), ("remove", false)] {
+        let peer: SocketAddr = "192.0.2.1:5000".parse().unwrap();
+        let request = Request::get(format!("/ui/users?did={did}")).header("host", "hermod.example");
+        let request = request.header("cookie", "hermod-login=administer@cut-off").extension(ConnectInfo(peer));
+        let response = Dashboard::new().0.oneshot(request.body(Body::empty()).unwrap()).await.unwrap();
+        assert_eq!(response.status(), StatusCode::SERVICE_UNAVAILABLE);
+        let page = String::from_utf8(to_bytes(response.into_body(), 1 << 20).await.unwrap().into()).unwrap();
+        assert_eq!(page.contains("The change is not committed"), is_reported, "{page}");
     }
 }
 
