@@ -2,6 +2,7 @@
 //!
 //! A command is [`PREFIX`], one byte of format version, and a [`Command`] encoded with postcard.
 
+use crate::row::Stage;
 use crate::tables::{self, Decision, HEAD, IMPORT, PREFIX, Tables, decision_key};
 use crate::txn::{Refusal, Txn};
 use crate::{Head, Key, Row, Table, Version};
@@ -58,7 +59,7 @@ fn decide(txn: &Txn, head: Head, space: &mut dyn KvSpace) -> Result<Reply, KvErr
     if let Some(last) = Tables(space).decision(node)?.filter(|last| last.number >= number) {
         return Ok(if last.number == number { last.outcome } else { Err(Refusal::Superseded) });
     }
-    let outcome = txn.effect(space)?.map(|writes| {
+    let outcome = txn.effect(space, Stage::Committed)?.map(|writes| {
         writes.deleted_ranges().for_each(|(start, end)| space.delete_range(start..end));
         for (key, value) in writes.keys() {
             match value {

@@ -132,10 +132,24 @@ pub struct Version {
 }
 
 impl Version {
-    /// Returns the second version that belongs to this transaction. Nodes skip its number when they hand out ids.
-    pub(crate) fn spare(self) -> Self {
-        Self { number: self.number.saturating_sub(1), ..self }
+    /// Distance between the numbers of two transactions, which leaves room for their spare versions.
+    pub(crate) const STEP: u64 = 3;
+
+    /// Returns the further version that belongs to this transaction at this stage.
+    pub(crate) fn spare(self, stage: Stage) -> Self {
+        let below = match stage {
+            Stage::Committed => 1,
+            Stage::Pending => 2,
+        };
+        Self { number: self.number.saturating_sub(below), ..self }
     }
+}
+
+/// Whether a transaction is applied to a replica, or only laid over it.
+#[derive(Clone, Copy)]
+pub(crate) enum Stage {
+    Pending,
+    Committed,
 }
 
 /// Content of a row.

@@ -4,6 +4,7 @@ mod import;
 mod queue;
 
 use crate::command::{Command, Reply};
+use crate::row::Stage;
 use crate::txn::{Limit, Refusal, Txn, Write};
 use crate::{Author, Draft, Feed, Key, Pending, Queue, Scope, Tables, Unavailable, Version, View};
 use async_trait::async_trait;
@@ -258,8 +259,8 @@ impl Store {
     fn next_id(&self, tables: Tables<'_>) -> Result<Version, KvError> {
         let decided = tables.decision(self.me)?.map_or(0, |last| last.number);
         self.last_number.fetch_max(decided.max(self.clock.wall().0), Ordering::Relaxed);
-        // The number in between is for `Version::spare`.
-        Ok(Version { number: self.last_number.fetch_add(2, Ordering::Relaxed) + 2, node: self.me })
+        let number = self.last_number.fetch_add(Version::STEP, Ordering::Relaxed) + Version::STEP;
+        Ok(Version { number, node: self.me })
     }
 
     /// Sends a change on its route. Returns `None` if it has to be drafted again.
@@ -340,7 +341,7 @@ impl Store {
 
     /// Tries a transaction on this node's rows. If it lacks room, lets it delete expired rows first.
     fn check(&self, route: &Route, txn: &mut Txn) -> Result<Reply, Unavailable> {
-        let attempt = |txn: &Txn| self.read_for(route, |tables| Ok(txn.effect(tables.0)?.map(drop)));
+        let attempt = |txn: &Txn| self.read_for(route, |tables| Ok(txn.effect(tables.0, Stage::Pending)?.map(drop)));
         let mut purged: Vec<Scope> = Vec::new();
         loop {
             match attempt(txn)? {

@@ -2,6 +2,7 @@
 //!
 //! These types are in the Raft log: don't reorder their fields or variants.
 
+use crate::row::Stage;
 use crate::tables::{self, Removals, Tables};
 use crate::{Key, Row, Scope, Table, Usage, Version};
 use base_kv_api::{KvError, KvRead, KvSpace, Overlay, Writes};
@@ -28,7 +29,8 @@ pub(crate) enum Expect {
     /// The row is absent, or is still the one that this transaction created. It may have been edited.
     NotRecreated(Version),
     /// Any state will do. But if the row is not as it was seen (`None`: absent), it is written with the transaction's
-    /// [spare version](Version::spare), so that the changes that were drafted on top of this one fail.
+    /// [spare version](Version::spare), so that the changes that were drafted on top of this one fail. That version
+    /// changes at the commit, because the row may have changed again since those drafts.
     Seen(Option<Version>),
 }
 
@@ -88,7 +90,7 @@ impl Write {
 
 impl Txn {
     /// Returns the writes that the transaction makes to `keys`, or the reason why it makes none.
-    pub(crate) fn effect(&self, keys: &dyn KvRead) -> Result<Result<Writes, Refusal>, KvError> {
+    pub(crate) fn effect(&self, keys: &dyn KvRead, stage: Stage) -> Result<Result<Writes, Refusal>, KvError> {
         for (key, expect) in &self.conditions {
             if !expect.holds(Tables(keys), key)? {
                 return Ok(Err(Refusal::Conflict(key.clone())));
@@ -96,7 +98,7 @@ impl Txn {
         }
         let (mut space, overruled) = (Overlay::new(keys), self.overruled(Tables(keys))?);
         for write in &self.writes {
-            let version = if overruled.contains(write.key()) { self.id.spare() } else { self.id };
+            let version = if overruled.contains(write.key()) { self.id.spare(stage) } else { self.id };
             self.write(write, version, &mut space)?;
         }
         for limit @ Limit { scope, max } in &self.limits {

@@ -5,6 +5,7 @@
 //! The view never moves back in time by itself. A replica that replaces another one starts empty and replays history,
 //! so the view is [`Unavailable`] until that replica has caught up. Meanwhile its watchers keep the last rows.
 
+use crate::row::Stage;
 use crate::tables::{self, Tables};
 use crate::txn::{Expect, Txn};
 use crate::{Feed, Head, Key, Row, Scope, Table, Touched, Version};
@@ -380,11 +381,11 @@ impl View {
                     continue;
                 }
                 // A change may have been committed before a token's removal, or drafted after this node learned of it.
-                let mut effect = txn.effect(&Layer::new(base, &writes))?;
+                let mut effect = txn.effect(&Layer::new(base, &writes), Stage::Pending)?;
                 if effect.is_err() && !followers.removed.is_empty() {
                     let mut hidden = writes.clone();
                     followers.hide_removed(base, &mut hidden)?;
-                    effect = txn.effect(&Layer::new(base, &hidden))?;
+                    effect = txn.effect(&Layer::new(base, &hidden), Stage::Pending)?;
                     if effect.is_ok() {
                         writes = hidden;
                     }

@@ -144,6 +144,20 @@ async fn a_pending_revocation_overrules_the_majority_but_the_changes_that_build_
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_change_on_top_of_an_overruling_revocation_does_not_undo_a_later_change_of_the_majority() {
+    let (cluster, thief) = (Cluster::start().await, key(Table::Bans, "thief"));
+    cluster.faults(2).is_cut_off = true;
+    cluster.change(2, ban(&thief, None)).await;
+    cluster.change(0, set(&thief, "seen")).await;
+    cluster.cut_off(2);
+    cluster.stores[2].view().refresh().unwrap();
+    cluster.change(2, set(&thief, "lifted")).await;
+    cluster.change(0, set(&thief, "unseen")).await;
+    assert_eq!(cluster.heal(2).await.len(), 1);
+    assert_eq!(cluster.values(&thief), ["banned"; 3]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_pending_removal_spares_the_replacement_of_its_row() {
     let (cluster, token) = (Cluster::start().await, key(Table::Tokens, "ci"));
     cluster.change(0, set(&token, "old")).await;
