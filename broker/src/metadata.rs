@@ -70,12 +70,11 @@ impl Metadata {
         let watched = feed.clone();
         node.check_access_with(move || watched.is_settled());
         let store = Arc::new(Store::open(Arc::new(range.clone()), feed, node.run.node, clock, data_dir));
-        let cluster = membership.map(|membership| membership.cluster.clone());
         let migration = Migration::open(gossiped::Parts {
             store: Arc::clone(&store),
             host: Arc::clone(host),
             mesh: Arc::clone(mesh),
-            cluster,
+            status: membership.map(|membership| Arc::clone(&membership.status)),
             data_dir: data_dir.to_owned(),
         });
         users::serve(users, store.view(), node, stop);

@@ -54,7 +54,10 @@ pub fn unpack(archive: &Path) -> io::Result<TempDir> {
 }
 
 /// Waits until a node has moved its users, tokens and other settings into the route store, and archived their files.
-fn wait_migrated(data_dir: &Path) -> io::Result<()> {
+///
+/// # Errors
+/// The files are still there after five minutes.
+pub fn wait_migrated(data_dir: &Path) -> io::Result<()> {
     let what = format!("the files in {} are migrated", data_dir.display());
     crate::wait_until(&what, Duration::from_secs(300), || Ok(!data_dir.join("tokens.json").exists()))
 }

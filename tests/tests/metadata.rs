@@ -375,6 +375,34 @@ fn a_tenant_stays_within_its_limits_and_leaves_nothing_to_its_successor() -> io:
 }
 
 #[test]
+fn an_upgrade_that_waits_for_a_node_commits_additions_but_no_revocation() -> io::Result<()> {
+    let (net, scratch) = (Net::loopback(4), released::unpack(&released::folder().join("0.3.0-cluster.tar.gz"))?);
+    let setup = ClusterSetup { arguments: vec![IN_USE.into()], ..ClusterSetup::of(4)?.in_eight_ranges() };
+    let mut cluster = Cluster::prepare(&net, setup, scratch.path())?;
+    (0..3).try_for_each(|node| cluster.launch(node))?;
+    let api = Api::of(&cluster, 0);
+    let mut names = (0..).map(|number| format!("early-{number}"));
+    wait_until("an addition is committed", LIMIT, || {
+        let added = api.ask("POST /api/v1/users?requireCommit=true", &user(&names.next().unwrap_or_default()));
+        Ok(added.is_ok_and(|(status, _)| status == 200))
+    })?;
+    for (request, body) in [
+        ("PUT /api/v1/users", user("ann")),
+        ("DELETE /api/v1/users/ann", Value::Null),
+        ("POST /api/v1/bans", ban("thief")),
+    ] {
+        let response = api.change(request, &body, false)?.to_string();
+        assert!(response.contains("may still grant the old access"), "{request}: {response}");
+    }
+    assert_eq!(Client::refused(cluster.mqtt(1), &login("ann", PASSWORD))?, 0x86);
+    cluster.launch(3)?;
+    (0..4).try_for_each(|node| released::wait_migrated(&cluster.data(node)))?;
+    api.commit("POST /api/v1/bans", &ban("latecomer"))?;
+    assert_eq!(Client::refused(cluster.mqtt(3), &login("ann", PASSWORD))?, 0x86);
+    Ok(())
+}
+
+#[test]
 fn an_upgraded_node_with_damaged_bans_refuses_clients_and_says_why() -> io::Result<()> {
     let (net, scratch) = (Net::loopback(1), released::unpack(&released::folder().join("0.3.0-stopped.tar.gz"))?);
     let data = scratch.path().join("node1");

@@ -7,14 +7,15 @@ use super::STORE;
 use super::released::{expiry_of, key_of, text_of};
 use crate::cluster::shared_settings::{self, Entries};
 use crate::cluster::shared_users::{self, Directory, UserChange};
-use crate::cluster::{AgreeError, SharedSettings, SharedUsers, archive_file};
+use crate::cluster::{AgreeError, SharedSettings, SharedUsers, Status, archive_file};
 use async_trait::async_trait;
 use base_cluster::Cluster;
 use base_kv::{Host, ReplicaId};
 use base_rpc::Mesh;
 use base_types::{NodeId, WallMs};
 use futures_util::future::{join, join_all, select_all};
-use metadata_store::{Interim, InterimError, Key, LOG_FORMAT, Row, Store, Table, Version, View};
+use management::words::list;
+use metadata_store::{Confirmers, Interim, InterimError, Key, LOG_FORMAT, Row, Store, Table, Version, View};
 use parking_lot::Mutex;
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
@@ -41,8 +42,15 @@ pub(super) struct Parts {
     pub(super) store: Arc<Store>,
     pub(super) host: Arc<Host>,
     pub(super) mesh: Arc<dyn Mesh>,
-    pub(super) cluster: Option<Cluster>,
+    /// `None` on a node without a cluster.
+    pub(super) status: Option<Arc<Status>>,
     pub(super) data_dir: PathBuf,
+}
+
+impl Parts {
+    pub(super) fn cluster(&self) -> Option<&Cluster> {
+        self.status.as_ref().map(|status| &status.cluster)
+    }
 }
 
 pub(super) struct Gossiped {
@@ -53,14 +61,15 @@ pub(super) struct Gossiped {
     view: Arc<View>,
     host: Arc<Host>,
     /// `None` on a node without a cluster.
-    cluster: Option<Cluster>,
+    status: Option<Arc<Status>>,
     /// The settings and users that the view has.
     shown: Mutex<([Arc<Entries>; SETTINGS.len()], Directory)>,
 }
 
 impl Gossiped {
     /// Reads the files, and shows their rows in the view.
-    pub(super) fn open(Parts { store, host, mesh, cluster, data_dir }: &Parts) -> Arc<Self> {
+    pub(super) fn open(parts @ Parts { store, host, mesh, status, data_dir }: &Parts) -> Arc<Self> {
+        let cluster = parts.cluster().cloned();
         let files = SETTINGS.iter().map(|(_, name, _)| shared_settings::file(name, data_dir));
         let settings = files.filter(|file| mark_damage(file, shared_settings::is_readable));
         let users = shared_users::files(data_dir).filter(|file| mark_damage(file, shared_users::is_readable));
@@ -72,7 +81,7 @@ impl Gossiped {
             damaged,
             view: Arc::clone(store.view()),
             host: Arc::clone(host),
-            cluster: cluster.clone(),
+            status: status.clone(),
             shown: Mutex::default(),
         });
         gossiped.show_changes();
@@ -145,7 +154,8 @@ impl Gossiped {
     }
 
     /// Stops sharing the rows, and moves their files to the archive. Blocks.
-    pub(super) fn archive(&self, Parts { cluster, data_dir, .. }: &Parts) -> io::Result<()> {
+    pub(super) fn archive(&self, parts: &Parts) -> io::Result<()> {
+        let (cluster, data_dir) = (parts.cluster(), &parts.data_dir);
         let has_users = !self.users.users().borrow().is_empty() || !self.damaged.is_empty();
         self.users.forget();
         let mut files = vec![(shared_users::KEY, data_dir.join(shared_users::FOLDER), has_users)];
@@ -165,13 +175,24 @@ impl Gossiped {
     /// Returns whether this node and those that `agrees` accepts are a majority of the route store's voters. Both a
     /// write and the import need one, so some node takes part in both.
     pub(super) fn has_majority(&self, agrees: impl Fn(NodeId) -> bool) -> bool {
-        self.cluster.is_none()
+        self.status.is_none()
             || self.host.replicas(STORE).iter().any(|own| is_majority(&own.voters, own.replica, &agrees))
     }
 
+    /// Returns the names of the route store's other members that `agrees` rejects. Evicted nodes never serve again.
+    fn members_without(&self, agrees: impl Fn(NodeId) -> bool) -> Vec<String> {
+        let Some(status) = &self.status else { return Vec::new() };
+        let (me, evicted) = (status.cluster.me().node, status.evicted());
+        let replicas = self.host.replicas(STORE);
+        let members = replicas.iter().flat_map(|own| own.voters.values().chain(own.learners.values()).copied());
+        let serves = |node: NodeId| self.is_live(node) || evicted.iter().all(|gone| gone.node != node);
+        let missing: BTreeSet<_> = members.filter(|node| *node != me && serves(*node) && !agrees(*node)).collect();
+        missing.into_iter().map(|node| status.name_of(node)).collect()
+    }
+
     fn is_live(&self, node: NodeId) -> bool {
-        let Some(cluster) = &self.cluster else { return false };
-        let members = cluster.members().borrow().clone();
+        let Some(status) = &self.status else { return false };
+        let members = status.cluster.members().borrow().clone();
         members.get(node).is_some_and(|member| member.state.is_live())
     }
 
@@ -211,7 +232,7 @@ impl Interim for Gossiped {
     }
 
     /// Older releases don't record the deletions of tenants, so these are left out.
-    async fn write(&self, rows: Vec<(Key, Option<String>)>) -> Result<(), InterimError> {
+    async fn write(&self, rows: Vec<(Key, Option<String>)>, by: Confirmers) -> Result<(), InterimError> {
         if rows.iter().any(|(key, _)| key.table == Table::Acl) {
             let why = "a node of the cluster may run a release without ACL rules for the cluster; upgrade all nodes";
             return Err(InterimError::Refused(why.to_owned()));
@@ -222,10 +243,19 @@ impl Interim for Gossiped {
             AgreeError::TooLarge(_) | AgreeError::Conflict => InterimError::Refused(error.to_string()),
             AgreeError::Write { .. } | AgreeError::Unconfirmed(_) => InterimError::Incomplete(error.to_string()),
         })?;
-        if self.has_majority(|node| self.is_live(node) && confirmed.iter().all(|nodes| nodes.contains(&node))) {
+        let has_confirmed = |node| self.is_live(node) && confirmed.iter().all(|nodes| nodes.contains(&node));
+        if !self.has_majority(has_confirmed) {
+            let why = "no majority of the route store's voters has confirmed the change";
+            return Err(InterimError::Incomplete(why.to_owned()));
+        }
+        let missing = self.members_without(has_confirmed);
+        if by == Confirmers::Majority || missing.is_empty() {
             return Ok(());
         }
-        Err(InterimError::Incomplete("no majority of the route store's voters has confirmed the change".to_owned()))
+        Err(InterimError::Incomplete(format!(
+            "until the upgrade is complete, all nodes must confirm this change, and {} may still grant the old access",
+            list(&missing)
+        )))
     }
 }
 

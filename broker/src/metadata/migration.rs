@@ -167,7 +167,7 @@ impl Metadata {
 
     /// Returns the reports of the other live nodes of this cluster.
     fn reports(&self) -> Vec<(NodeId, Option<Report>)> {
-        let Some(cluster) = &self.migration.parts.cluster else { return Vec::new() };
+        let Some(cluster) = self.migration.parts.cluster() else { return Vec::new() };
         let facts = cluster.facts().borrow().clone();
         let report = |node| serde_json::from_slice(facts.get(node, KEY)?).ok();
         let peers = peers_of_lineage(cluster, self.range.id().map(|range| range.lineage));
@@ -175,7 +175,7 @@ impl Metadata {
     }
 
     fn publish_report(&self, report: Report) {
-        let Some(cluster) = &self.migration.parts.cluster else { return };
+        let Some(cluster) = self.migration.parts.cluster() else { return };
         if let Err(error) = cluster.publish(KEY, serde_json::to_vec(&report).unwrap_or_default()) {
             warn!(%error, "this node can't report its users and settings by gossip; restart this node");
         }
@@ -185,7 +185,7 @@ impl Metadata {
     async fn retire(&self, gossiped: Arc<Gossiped>) {
         self.migration.set(None);
         self.node.conditions.set(Condition::AccessDamaged, false);
-        self.migration.parts.cluster.iter().for_each(|cluster| cluster.retract(KEY));
+        self.migration.parts.cluster().iter().for_each(|cluster| cluster.retract(KEY));
         // From now on, the view won't fall back to the interim rows.
         self.refresh();
         let (parts, node) = (Arc::clone(&self.migration.parts), Arc::clone(&self.node));

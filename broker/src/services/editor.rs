@@ -160,7 +160,9 @@ impl<'a> Editor<'a> {
                 self.apply_on_other_nodes(None).await;
                 return None;
             }
-            Outcome::Unconfirmed(why) => format!("{why}. Repeat it on a node with a quorum, or it may get lost"),
+            Outcome::Unconfirmed(why) => {
+                format!("{why}. Repeat it when `hermod status` reports a healthy cluster, or it may get lost")
+            }
             Outcome::Pending(id) => {
                 let me = self.membership.map_or_else(|| "this node".to_owned(), |it| it.status.shown(id.node));
                 let nodes = list(&[vec![me.clone()], self.apply_on_other_nodes(Some(id)).await].concat());

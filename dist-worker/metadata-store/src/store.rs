@@ -36,8 +36,17 @@ pub trait Interim: Send + Sync {
     fn is_frozen(&self) -> bool;
 
     /// Writes rows on all nodes, or deletes those without a value, and passes them to [`View::set_interim`].
-    /// Succeeds only if a majority of the range's voters has confirmed them, or is in reach if there are no rows.
-    async fn write(&self, rows: Vec<(Key, Option<String>)>) -> Result<(), InterimError>;
+    /// Succeeds only if `by` have confirmed them, or are in reach if there are no rows.
+    async fn write(&self, rows: Vec<(Key, Option<String>)>, by: Confirmers) -> Result<(), InterimError>;
+}
+
+/// Members of the range that must confirm a write of interim rows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Confirmers {
+    /// A majority of the voters, so that the import includes the rows. This is enough for a mere addition.
+    Majority,
+    /// All members. A node can't tell that it has missed interim rows, so it would keep granting the old access.
+    All,
 }
 
 /// Reason why [`Interim::write`] failed.
@@ -45,7 +54,7 @@ pub trait Interim: Send + Sync {
 pub enum InterimError {
     /// Nothing was written.
     Refused(String),
-    /// The rows are in force, but a live node or a majority of the voters has not confirmed them.
+    /// The rows are in force, but a live node or one of the [`Confirmers`] has not confirmed them.
     Incomplete(String),
 }
 
@@ -58,7 +67,7 @@ pub enum Outcome {
     Committed,
     /// The change waits for a quorum in this node's queue.
     Pending(Version),
-    /// [`Interim`] has written the change to all live nodes, which include a majority of the voters.
+    /// [`Interim`] has written the change to all live nodes, which include its [`Confirmers`].
     Replicated,
     /// The change is in force on this node, but may get lost or be missing elsewhere, for this reason.
     Unconfirmed(String),
@@ -276,7 +285,7 @@ impl Store {
                 Route::Raft => Ok(Some(Outcome::Unchanged)),
                 // The change may repeat one that only this node has.
                 Route::Interim { interim, has_quorum: true } => {
-                    self.write_interim(&*interim, Vec::new(), author, Outcome::Unchanged).await.map(Some)
+                    self.write_interim(&*interim, &change, author, Outcome::Unchanged).await.map(Some)
                 }
                 _ if author.requires_commit => Err(ChangeError::NoQuorum),
                 _ => Ok(Some(Outcome::Unconfirmed("this node found nothing to change, but has no quorum".to_owned()))),
@@ -301,28 +310,30 @@ impl Store {
             }
             Route::Queue => {}
             Route::Interim { interim, has_quorum } => {
-                let rows = self.view.read_committed(|tables| change.txn.rows(tables))?;
                 let outcome = if has_quorum {
                     Outcome::Replicated
                 } else {
                     Outcome::Unconfirmed("this node has no quorum".to_owned())
                 };
-                return self.write_interim(&*interim, rows, author, outcome).await.map(Some);
+                return self.write_interim(&*interim, &change, author, outcome).await.map(Some);
             }
         }
         let id = change.id();
         self.enqueue(turn, change).await.map(|()| Some(Outcome::Pending(id)))
     }
 
-    /// Writes interim rows, and returns `if_confirmed` if the other nodes confirm them before the import begins.
+    /// Writes a change to the interim rows, and returns `if_confirmed` if the other nodes confirm them before the import begins.
     async fn write_interim(
         &self,
         interim: &dyn Interim,
-        rows: Vec<(Key, Option<String>)>,
+        change: &Pending,
         author: &Author,
         if_confirmed: Outcome,
     ) -> Result<Outcome, ChangeError> {
-        let why = match interim.write(rows).await {
+        let (rows, only_adds) =
+            self.view.read_committed(|tables| Ok((change.txn.rows(tables)?, change.txn.only_adds(tables)?)))?;
+        let by = if only_adds && !change.is_revocation { Confirmers::Majority } else { Confirmers::All };
+        let why = match interim.write(rows, by).await {
             Ok(()) if matches!(if_confirmed, Outcome::Unconfirmed(_)) || self.precedes_import().await => {
                 return Ok(if_confirmed);
             }

@@ -152,6 +152,17 @@ impl Txn {
         Ok(rows.into_iter().collect())
     }
 
+    /// Returns whether the transaction leaves all rows alone that are in force.
+    pub(crate) fn only_adds(&self, tables: Tables<'_>) -> Result<bool, KvError> {
+        for write in &self.writes {
+            if matches!(write, Write::Clear(_)) || tables.get(write.key())?.is_some_and(|row| !row.has_expired(self.at))
+            {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
     /// Returns the tables to which the transaction may add rows.
     pub(crate) fn growing_tables(&self) -> impl Iterator<Item = Table> {
         let is_put = |table| self.writes.iter().any(|it| matches!(it, Write::Put { key, .. } if key.table == table));

@@ -424,7 +424,7 @@ impl Interim for Local {
         self.1.load(Ordering::Relaxed)
     }
 
-    async fn write(&self, rows: Vec<(Key, Option<String>)>) -> Result<(), InterimError> {
+    async fn write(&self, rows: Vec<(Key, Option<String>)>, _: Confirmers) -> Result<(), InterimError> {
         assert!(rows.is_sorted_by(|a, b| a.0 < b.0), "two writes of one row would get the same version");
         self.0.set_interim(&rows.into_iter().map(|(key, value)| (key, value.as_deref().map(row))).collect::<Vec<_>>());
         Ok(())
@@ -461,7 +461,7 @@ impl Interim for Unheard {
         false
     }
 
-    async fn write(&self, _: Vec<(Key, Option<String>)>) -> Result<(), InterimError> {
+    async fn write(&self, _: Vec<(Key, Option<String>)>, _: Confirmers) -> Result<(), InterimError> {
         Err(InterimError::Incomplete("no majority".to_owned()))
     }
 }
@@ -484,7 +484,7 @@ impl Interim for Overtaken {
         false
     }
 
-    async fn write(&self, _: Vec<(Key, Option<String>)>) -> Result<(), InterimError> {
+    async fn write(&self, _: Vec<(Key, Option<String>)>, _: Confirmers) -> Result<(), InterimError> {
         self.0.wait().await;
         self.0.wait().await;
         Ok(())
