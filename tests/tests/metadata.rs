@@ -395,6 +395,9 @@ fn an_upgrade_that_waits_for_a_node_commits_additions_but_no_revocation() -> io:
         assert!(response.contains("may still grant the old access"), "{request}: {response}");
     }
     assert_eq!(Client::refused(cluster.mqtt(1), &login("ann", PASSWORD))?, 0x86);
+    wait_until("the status names the missing node", LIMIT, || {
+        Ok(cluster.run(0, &["status"])?.1.contains("the upgrade waits for"))
+    })?;
     cluster.launch(3)?;
     (0..4).try_for_each(|node| released::wait_migrated(&cluster.data(node)))?;
     api.commit("POST /api/v1/bans", &ban("latecomer"))?;

@@ -279,8 +279,8 @@ conditions! {
     AccessFileInvalid "access_file_invalid" => row("access", Warning, Node, "a users, ACL or TLS file is invalid")
         .remedy("Correct the file: its old content stays in force until then");
     AccessNotMigrated "access_not_migrated" =>
-        row("upgrade", Warning, Node, "users and tokens are not in the route store yet, so changes stay pending")
-        .remedy("Check the disks, and restart any node that is named here");
+        row("upgrade", Warning, Node, "users and tokens are not in the route store yet, so changes may stay uncommitted")
+        .remedy("Check the disks, and restart any node that is named here. If it is gone for good, evict and replace it");
     ListenerFull "listener_full" => row("listener", Warning, Node, "a listener has reached its connection limit")
         .remedy("Raise its maxConnections");
     GroupUnserved "group_unserved" => row("groups of nodes", Critical, Node, "no node accepts the clients of a tenant");

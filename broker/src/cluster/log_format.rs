@@ -144,6 +144,18 @@ async fn take(format: &LogFormat, step: Step) -> Result<(), OpenError> {
     }
 }
 
+/// Returns the names of the nodes that are down and delay the switch, once all live nodes can read the newest format.
+pub(crate) fn awaited_nodes(status: &Status) -> Vec<String> {
+    let (members, facts) = (status.cluster.members().borrow().clone(), status.cluster.facts().borrow().clone());
+    let (live, down): (Vec<_>, Vec<_>) =
+        readers(status, &members, &facts).0.into_iter().partition(|(node, _)| is_live(&members, *node));
+    if live.iter().any(|(_, formats)| formats.reads < NEWEST_LOG_FORMAT) {
+        return Vec::new();
+    }
+    let unsealed = down.into_iter().filter(|(_, formats)| formats.sealed < NEWEST_LOG_FORMAT);
+    unsealed.map(|(node, _)| status.name_of(node)).collect()
+}
+
 fn next_step(status: &Status) -> Option<Step> {
     let (members, facts) = (status.cluster.members().borrow().clone(), status.cluster.facts().borrow().clone());
     let written = members.live_peers().map(|member| published(&facts, member.run.node).writes).max().unwrap_or(0);

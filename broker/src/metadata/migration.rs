@@ -10,7 +10,7 @@
 
 use super::Metadata;
 use super::gossiped::{Gossiped, Parts};
-use crate::cluster::peers_of_lineage;
+use crate::cluster::{awaited_nodes, peers_of_lineage};
 use base_kv::Role;
 use base_types::{NodeId, WallMs};
 use management::Condition;
@@ -68,6 +68,12 @@ impl Migration {
 
     fn gossiped(&self) -> Option<Arc<Gossiped>> {
         self.gossiped.lock().clone()
+    }
+
+    fn wait_because(&self, obstacle: Option<String>) {
+        let mut waiting = self.waiting.lock();
+        let since = waiting.as_ref().map_or_else(Instant::now, |(since, _)| *since);
+        *waiting = obstacle.map(|why| (since, why));
     }
 
     pub(super) fn alarm(&self) -> Option<Alarm> {
@@ -135,9 +141,10 @@ impl Metadata {
                         Err(error) => obstacle = Some(error.to_string()),
                     }
                 }
-                let mut waiting = self.migration.waiting.lock();
-                let since = waiting.as_ref().map_or_else(Instant::now, |(since, _)| *since);
-                *waiting = obstacle.map(|why| (since, why));
+                self.migration.wait_because(obstacle);
+            } else if let Some(membership) = &self.membership {
+                let awaited = Some(awaited_nodes(&membership.status)).filter(|names| !names.is_empty());
+                self.migration.wait_because(awaited.map(|names| format!("the upgrade waits for {}", list(&names))));
             }
             sleep(POLL_INTERVAL).await;
         }
