@@ -6,6 +6,7 @@
 use super::{Failure, InTenant, address, link, tenant};
 use crate::access::enter;
 use crate::{Management, Problem};
+use askama::Template;
 use axum::Router;
 use axum::body::{Body, Bytes, to_bytes};
 use axum::extract::{ConnectInfo, FromRequest, FromRequestParts, Request, State};
@@ -26,6 +27,8 @@ use tower::ServiceExt;
 const RESPONSE_MAX: usize = 64 << 20;
 /// Value of the query parameter `did` after a change that is not committed.
 pub(super) const PENDING: &str = "pending";
+/// Name of a field whose value is another field, as `NAME=VALUE` with URL encoding.
+const ENCODED: &str = "encoded";
 
 /// Router of the HTTP API, which each request for a page has as an extension.
 #[derive(Clone)]
@@ -129,13 +132,35 @@ impl Reply {
     }
 }
 
+/// Name and value of an `input` element.
+#[derive(Template)]
+#[template(source = r#"name="{{ name }}" value="{{ value }}""#, ext = "html")]
+pub(super) struct Attributes {
+    name: String,
+    value: String,
+}
+
+/// Returns the attributes of a hidden field or checkbox that [`Fields::parse`] must get back unchanged. Browsers submit
+/// each line break as CRLF, and NUL as U+FFFD.
+pub(super) fn exact(name: &str, value: &str) -> Attributes {
+    if [name, value].iter().any(|text| text.contains(['\r', '\n', '\0'])) {
+        let value = form_urlencoded::Serializer::new(String::new()).append_pair(name, value).finish();
+        return Attributes { name: ENCODED.to_owned(), value };
+    }
+    Attributes { name: name.to_owned(), value: value.to_owned() }
+}
+
 /// Fields of a submitted form. A name can occur several times.
 #[derive(Clone, Default)]
 pub(super) struct Fields(Arc<[(String, String)]>);
 
 impl Fields {
     pub(super) fn parse(body: &[u8]) -> Self {
-        Self(form_urlencoded::parse(body).into_owned().collect())
+        let decode = |(name, value): (String, String)| {
+            let inner = (name == ENCODED).then(|| form_urlencoded::parse(value.as_bytes()).into_owned().next());
+            inner.flatten().unwrap_or((name, value))
+        };
+        Self(form_urlencoded::parse(body).into_owned().map(decode).collect())
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = (&str, &str)> {
@@ -179,6 +204,8 @@ impl Fields {
 
     /// Refuses a deletion unless the operator has typed the name of its object.
     pub(super) fn confirm(&self, name: &str) -> Result<(), Problem> {
+        // The page shows a line break as a space, and a text field can't contain one.
+        let name = name.replace("\r\n", " ").replace(['\r', '\n'], " ");
         match self.get("confirm").trim() == name.trim() {
             true => Ok(()),
             false => Err(Problem::Wrong(format!("nothing was deleted: type {name:?} to confirm"))),

@@ -1,5 +1,6 @@
 //! Tests that each form of the dashboard needs the same role and tenant as its route in the HTTP API.
 
+use super::forms::exact;
 use crate::model::{DeletedTenant, Health, NewToken, Stream, Tenant, UnreadMessages};
 use crate::{AskError, Cluster, Management, NodeName, Question, router};
 use async_trait::async_trait;
@@ -208,6 +209,36 @@ async fn a_page_that_is_withheld_without_quorum_still_reports_a_pending_change()
         let page = String::from_utf8(to_bytes(response.into_body(), 1 << 20).await.unwrap().into()).unwrap();
         assert_eq!(page.contains("The change is not committed"), is_reported, "{page}");
     }
+}
+
+/// Returns what a browser submits for a hidden field whose text needs no HTML escapes.
+fn as_submitted(name: &str, value: &str) -> String {
+    let html = exact(name, value).to_string().replace("\r\n", "\n").replace('\r', "\n");
+    let html = html.replace('\n', "\r\n").replace('\0', "\u{fffd}");
+    let parts: Vec<&str> = html.split('"').collect();
+    form_urlencoded::Serializer::new(String::new()).append_pair(parts[1], parts[3]).finish()
+}
+
+#[tokio::test]
+async fn a_hidden_field_reaches_the_node_unchanged() {
+    let dashboard = Dashboard::new();
+    for (page, form, field) in [
+        ("bans", "do=remove&kind=user", "value"),
+        ("client", "do=end&sure=yes", "id"),
+        ("clients", "do=disconnect", "client"),
+        ("topics", "do=delete&sure=yes", "filter"),
+        ("stream", "do=delete-group&name=a&group=g", "filter"),
+        ("overview", "do=disable", "name"),
+    ] {
+        for value in ["a\nb", "a\rb", "a\r\nb", "a\0b", "a%0Ab", "a=%0A+ \n"] {
+            let form = format!("{form}&{}", as_submitted(field, value));
+            let (_, _, changes) = dashboard.submit("administer", OWN, &format!("/ui/{page}"), &form).await;
+            assert!(changes.to_string().contains(&json!(value).to_string()), "{page} {form}: {changes}");
+        }
+    }
+    let form = format!("do=delete&confirm=a+b&{}", as_submitted("name", "a\nb"));
+    let (_, _, changes) = dashboard.submit("administer", OWN, "/ui/overview", &form).await;
+    assert!(changes.to_string().contains(r#"{"deleteTenant":{"name":"a\nb"}}"#), "{changes}");
 }
 
 #[tokio::test]
