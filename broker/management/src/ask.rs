@@ -6,6 +6,10 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use std::collections::BTreeMap;
 
+/// Value of the setting `Enabled` with which [`ChangeTenant`] creates a tenant. It means `true`, but the change is
+/// refused if the tenant is disabled, unless it was deleted.
+pub const ENABLED_AS_NEW: &str = "new";
+
 /// One version of an API token, as the asking node knows it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoredToken {

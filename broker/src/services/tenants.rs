@@ -15,6 +15,7 @@ use hermod_data_path::tenants::quotas::Quota;
 use inbox_store::TenantLimits;
 use management::AskError;
 use management::Condition;
+use management::ask::ENABLED_AS_NEW;
 use metadata_store::{Draft, Key, Row, Scope, Store, Table, Tables, View};
 use mqtt_session::Settings;
 use node_config::{NodeConfig, Overrides, SettingError, override_setting, plain_setting, setting_name};
@@ -78,6 +79,16 @@ fn storage_quota(defaults: &Settings, in_file: Option<&Overrides>, set: &Overrid
 /// Returns whether an operator has disabled a tenant, and makes the change depend on that.
 pub(crate) fn is_disabled(draft: &mut Draft<'_>, tenant: &TenantId) -> bool {
     draft.get(&key(tenant, ENABLED)).is_some_and(|row| disables(&row.value))
+}
+
+/// Refuses to create a tenant that is disabled, even if that is committed while the change runs. The name of a deleted
+/// tenant is free once its users are gone.
+fn refuse_if_disabled(draft: &mut Draft<'_>, tenant: &TenantId) -> Result<(), AskError> {
+    let is_deleted = draft.get(&deletion_of(tenant)).is_some_and(|row| row.value == DELETED);
+    if !is_disabled(draft, tenant) || is_deleted && draft.peek_all(Table::Users, tenant).is_empty() {
+        return Ok(());
+    }
+    Err(AskError::conflict(format!("the tenant {:?} already exists, and is disabled", tenant.as_str())))
 }
 
 /// Returns whether a tenant is deleted and still disabled. Deletions are not recorded until the tables are imported.
@@ -214,10 +225,21 @@ impl TenantSettings {
         tenant: &TenantId,
         changes: BTreeMap<String, Option<String>>,
     ) -> Result<(), AskError> {
-        let changes: BTreeMap<_, _> = changes.into_iter().map(|(name, value)| (setting_name(&name), value)).collect();
+        let mut changes: BTreeMap<_, _> =
+            changes.into_iter().map(|(name, value)| (setting_name(&name), value)).collect();
+        let is_new = changes.get(ENABLED).is_some_and(|value| value.as_deref() == Some(ENABLED_AS_NEW));
+        if is_new {
+            changes.insert(ENABLED.to_owned(), Some("true".to_owned()));
+        }
         let names: Vec<&str> = changes.keys().map(String::as_str).collect();
         let what = format!("set {} for the tenant {:?}", names.join(", "), tenant.as_str());
-        editor.edit(&what, |draft| self.plan(draft, tenant, &changes)).await
+        let changed = editor.edit(&what, |draft| {
+            if is_new {
+                refuse_if_disabled(draft, tenant)?;
+            }
+            self.plan(draft, tenant, &changes)
+        });
+        changed.await
     }
 
     fn plan(
@@ -354,6 +376,63 @@ impl TenantSettings {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use base_kv_api::testing::MemGroup;
+    use base_kv_api::{ApplyCx, Coproc, KvRead, KvSpace};
+    use base_types::{ManualClock, NodeId};
+    use bytes::Bytes;
+    use metadata_store::{Author, MetadataCoproc};
+
+    struct NoRoutes;
+
+    impl Coproc for NoRoutes {
+        fn mutate(&mut self, _: &ApplyCx, _: &Bytes, _: &mut dyn KvSpace) -> Result<Bytes, KvError> {
+            Ok(Bytes::new())
+        }
+
+        fn reset(&mut self, _: &dyn KvRead) -> Result<(), KvError> {
+            Ok(())
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn creating_a_tenant_enables_a_deleted_one_but_no_disabled_one() {
+        let (clock, directory) = (Arc::new(ManualClock::new(WallMs(1_000_000))), tempfile::tempdir().unwrap());
+        let [(first, first_feed), (second, second_feed)] = [NoRoutes, NoRoutes].map(MetadataCoproc::new);
+        let group = MemGroup::new([first, second], clock.clone()).unwrap();
+        let leader = Store::open(Arc::new(group.on(0)), first_feed, NodeId(1), clock.clone(), directory.path());
+        let cut_off = Store::open(Arc::new(group.on(1)), second_feed, NodeId(2), clock, directory.path());
+        leader.import().await.unwrap();
+        assert!(cut_off.catch_up().await);
+        group.hold(1);
+
+        let (acme, editor) = (TenantId::new("acme").unwrap(), Editor::committing(&leader, None));
+        let create = |draft: &mut Draft<'_>| -> Result<(), AskError> {
+            refuse_if_disabled(draft, &acme)?;
+            draft.put(key(&acme, ENABLED), json!("true").to_string(), None);
+            Ok(())
+        };
+        let disabled = editor.edit("disable", |draft| {
+            draft.put(Key::new(Table::Users, &acme, "ann"), "{}".to_owned(), None);
+            draft.put(key(&acme, ENABLED), json!("false").to_string(), None);
+            Ok(())
+        });
+        disabled.await.unwrap();
+        assert!(editor.edit("create", create).await.is_err());
+
+        Editor::new(&cut_off, None, Author::default()).edit("create", create).await.unwrap();
+        group.release(1);
+        assert!(cut_off.catch_up().await);
+        assert_eq!(cut_off.commit_pending().await.len(), 1, "the pending creation is discarded");
+
+        let begun = editor.edit("delete", |draft| {
+            begin_deletion(draft, &acme);
+            Ok(())
+        });
+        begun.await.unwrap();
+        assert!(editor.edit("create", create).await.is_err(), "the tenant still has a user");
+        editor.edit("delete", |draft| finish_deletion(draft, &acme)).await.unwrap();
+        editor.edit("create", create).await.unwrap();
+    }
 
     #[test]
     fn an_unset_storage_quota_falls_back_to_the_file_and_then_to_the_default() {

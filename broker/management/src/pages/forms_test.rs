@@ -121,6 +121,7 @@ const OF_CLUSTER: bool = false;
 /// Page, fields, required role, scope, and a part of the change that must reach the node.
 const FORMS: &[(&str, &str, Role, bool, &str)] = &[
     ("tenants", "do=create&name=a&TotalConnections=5", Administer, OF_CLUSTER, r#""TotalConnections":"5""#),
+    ("tenants", "do=create&name=a", Administer, OF_CLUSTER, r#""changes":{"Enabled":"new"}"#),
     (
         "overview",
         "do=quotas&name=acme&MaxBans=&wasMaxBans=5&MaxUsers=7&wasMaxUsers=7",

@@ -59,12 +59,13 @@ pub(super) async fn show(
 
 pub(super) async fn create(api: Api, fields: Fields) -> Result<Next, Problem> {
     let name = fields.get("name").trim();
-    // The API has one request to create and to change a tenant, and this form must not enable a disabled one.
+    // The API has one request to create and to change a tenant. This list can be outdated, so the change itself refuses
+    // a disabled tenant.
     if api.get::<Vec<Tenant>>(&["tenants"], &[]).await?.iter().any(|tenant| tenant.name == name) {
         return Err(Problem::Conflict(format!("the tenant {name:?} already exists")));
     }
     // A tenant without data exists through its settings.
-    let mut settings = json!({ "Enabled": true });
+    let mut settings = json!({ "Enabled": ask::ENABLED_AS_NEW });
     for key in ["TotalConnections", "TotalPersistentSessionSpaceBytes"] {
         if let Some(value) = fields.given(key) {
             settings[key] = value.into();
