@@ -269,8 +269,13 @@ pub(super) fn revoke_at(site: &mut Site<'_>, node: usize) -> io::Result<()> {
     }
     let name = format!("{}-banned", site.fresh_name());
     let is_banned = commits(site, "POST /api/v1/bans".to_owned(), json!({"kind": "client", "value": name}))?;
-    site.access.0.push(Entry::new(Subject::Ban, &name, "", is_banned.then_some(true), site.load.now()));
+    record_ban(site, &name, is_banned.then_some(true));
     Ok(())
+}
+
+/// Adds the ban of a client ID to the model.
+pub(super) fn record_ban(site: &mut Site<'_>, id: &str, exists: Option<bool>) {
+    site.access.0.push(Entry::new(Subject::Ban, id, "", exists, site.load.now()));
 }
 
 /// Changes the passwords of new users, whom a second administrator may remove at the same time.

@@ -202,7 +202,19 @@ pub(super) static KINDS: &[Kind] = &[
         revocations::while_cut_off,
         &[
             ("reads", &["queue", "stream", "retained", "api"]),
-            ("writes", &["nothing", "retained", "in-flight", "awaiting-service", "deletion", "clean-start", "token"]),
+            (
+                "writes",
+                &[
+                    "nothing",
+                    "retained",
+                    "in-flight",
+                    "awaiting-service",
+                    "deletion",
+                    "clean-start",
+                    "token",
+                    "lifted-ban",
+                ],
+            ),
         ],
     ),
     action(

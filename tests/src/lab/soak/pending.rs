@@ -1,11 +1,12 @@
-//! Changes access at two nodes that reach each other, while the only voter of the route store is down. A node may
-//! refuse any change, but a pending one must not outlive a removal. `RecoveryBalancer` must not be in use.
+//! Changes access at nodes that are cut off, or while the only voter of the route store is down. A node may refuse any
+//! change, but a pending one must not outlive a revocation. `RecoveryBalancer` must not be in use.
 
-use super::access::SPREADS;
+use super::access::{SPREADS, record_ban};
 use super::faults::FaultKind;
 use super::removed_tokens::remove_token;
 use super::site::{Site, TIMEOUT};
 use super::streams::until_replicated;
+use super::survivors::followers_first;
 use super::tenants::PASSWORD;
 use super::tokens::add_token;
 use super::undone::{keep_one_route_voter, set_route_voters};
@@ -90,6 +91,21 @@ pub(super) fn remove_pending_additions(site: &mut Site<'_>) -> io::Result<()> {
         })?;
     }
     Ok(())
+}
+
+/// Bans a client and lifts the ban at a node that is cut off. The majority then commits the same ban, which must stay.
+pub(super) fn lift_pending_ban(site: &mut Site<'_>) -> io::Result<()> {
+    let (name, own, node) = (site.fresh_name(), format!("Bearer {TOKEN}"), followers_first(site)[0]);
+    site.strike(FaultKind::Isolation, node, TIMEOUT)?;
+    send(site, node, &own, "POST /api/v1/bans", &json!({"kind": "client", "value": name}))?;
+    let lifted = send(site, node, &own, &format!("DELETE /api/v1/bans?kind=client&value={name}"), &Value::Null)?;
+    site.note(format!("  the lift of the ban gets the response {lifted:?}"));
+    site.insist(&["ban", "add", "client", &name])?;
+    record_ban(site, &name, Some(true));
+    site.end_fault()?;
+    // The node commits a new change only after its pending ones are decided.
+    site.insist_at(node, &["ban", "add", "client", &format!("{name}-later")])?;
+    site.until_healthy()
 }
 
 /// Returns whether `condition` becomes true within `limit`.

@@ -104,6 +104,9 @@ pub(super) fn while_cut_off(site: &mut Site<'_>) -> io::Result<()> {
     if site.step.is("writes", "token") && site.setup.is("balancers", "default") {
         return site.without_fault(super::pending::add_with_removed_token);
     }
+    if site.step.is("writes", "lifted-ban") && site.setup.is("balancers", "default") {
+        return site.without_fault(super::pending::lift_pending_ban);
+    }
     if site.step.is("writes", "awaiting-service") {
         return site.without_fault(super::service::revoke_during_check);
     }
