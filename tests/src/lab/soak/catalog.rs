@@ -212,6 +212,7 @@ pub(super) static KINDS: &[Kind] = &[
                     "deletion",
                     "clean-start",
                     "token",
+                    "token-removal",
                     "lifted-ban",
                 ],
             ),

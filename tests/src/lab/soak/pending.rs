@@ -15,17 +15,21 @@ use crate::lab::findings::Breach;
 use crate::wire::{Connect, Level};
 use crate::{Client, http};
 use serde_json::{Value, json};
-use std::io;
 use std::time::{Duration, Instant};
+use std::{fs, io};
 
 const READ: &str = "GET /api/v1/bans";
 
 /// Lets a removed token add another one at a node that has missed the removal, but reaches a node that knows of it.
+/// The token must stay refused when the node is cut off again.
 pub(super) fn add_with_removed_token(site: &mut Site<'_>) -> io::Result<()> {
     let (name, [voter, stale, _]) = (site.fresh_name(), draw_roles(site)?);
     let api = site.cluster.api(stale);
     let removed = add_token(site, &name, api)?;
     site.strike(FaultKind::Isolation, stale, TIMEOUT)?;
+    let withdrawn = withdrawals(site, stale)?;
+    let is_pending = site.step.is("writes", "token-removal")
+        && send(site, stale, &removed, &format!("DELETE /api/v1/tokens/{name}"), &Value::Null)?.is_some();
     remove_token(site, format!("{name}?requireCommit=true"))?;
     until_replicated(site)?;
     crash(site, voter)?;
@@ -42,9 +46,23 @@ pub(super) fn add_with_removed_token(site: &mut Site<'_>) -> io::Result<()> {
         Ok(is_wrong.then(|| "a token that is refused can add one that works".to_owned()))
     })?;
     site.note(format!("  the removed token has added {} tokens", added.len()));
+    if is_pending {
+        let is_void = happens(site, 2 * SPREADS, |site| Ok(withdrawals(site, stale)? > withdrawn))?;
+        site.note(format!("  the token's own removal is withdrawn: {is_void}"));
+    }
+    site.strike(FaultKind::Isolation, stale, TIMEOUT)?;
+    if reads(site, stale, &removed)? {
+        site.load.report(Breach::Access, "a refused token works again when its node is cut off".to_owned());
+    }
+    site.end_fault()?;
     site.launch(voter)?;
     restore_voters(site)?;
     added.iter().try_for_each(|token| require_refused(site, token, "a token that a removed one has added"))
+}
+
+/// Returns how often a node has taken pending changes out of force because their token was removed.
+fn withdrawals(site: &Site<'_>, node: usize) -> io::Result<usize> {
+    Ok(String::from_utf8_lossy(&fs::read(site.cluster.log(node))?).matches("pending changes no longer apply").count())
 }
 
 /// Adds a user and a token at one node, and removes them at another. The first node crashes and the second restarts, so

@@ -101,7 +101,7 @@ pub(super) fn while_cut_off(site: &mut Site<'_>) -> io::Result<()> {
     if site.step.is("writes", "deletion") {
         return site.without_fault(super::tokens::delete_disabled_tenant);
     }
-    if site.step.is("writes", "token") && site.setup.is("balancers", "default") {
+    if matches!(site.step.get("writes"), "token" | "token-removal") && site.setup.is("balancers", "default") {
         return site.without_fault(super::pending::add_with_removed_token);
     }
     if site.step.is("writes", "lifted-ban") && site.setup.is("balancers", "default") {
