@@ -154,12 +154,17 @@ fn shows_quota(api: SocketAddr, tenant: &str) -> io::Result<bool> {
 
 /// Forgets the changes in the announced period of a restore, a recovery or a promotion, which P14 lets it undo.
 pub(super) fn roll_back(site: &mut Site<'_>, period: &Range<u64>) -> io::Result<()> {
-    let mut tenants = Vec::new();
     for entry in site.access.0.iter_mut().filter(|entry| period.contains(&entry.changed_at)) {
         entry.exists = None;
-        tenants.extend((entry.subject == Subject::Quota).then(|| entry.name.clone()));
     }
     // The user with whom a quota is probed may be lost too.
+    add_quota_users(site, period)
+}
+
+/// Adds the users with whom the quotas are probed that have changed in a period.
+pub(super) fn add_quota_users(site: &mut Site<'_>, period: &Range<u64>) -> io::Result<()> {
+    let quotas = site.access.0.iter().filter(|it| it.subject == Subject::Quota && period.contains(&it.changed_at));
+    let tenants: Vec<_> = quotas.map(|it| it.name.clone()).collect();
     tenants.iter().try_for_each(|tenant| add_user(site, tenant))
 }
 
@@ -201,7 +206,8 @@ fn confirmations(site: &mut Site<'_>, command: &str) -> io::Result<Vec<String>> 
 
 pub(super) fn add(site: &mut Site<'_>) -> io::Result<()> {
     let (subject, name) = (subject(site), site.fresh_name());
-    if subject == Subject::Quota {
+    // Without commits, the user has to wait for `add_quota_users`.
+    if subject == Subject::Quota && !site.lacks_commits {
         add_user(site, &name)?;
     }
     let command = match subject {

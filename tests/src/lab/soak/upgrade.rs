@@ -24,16 +24,26 @@ pub(super) fn play(site: &mut Site<'_>, old: &Path, new: &Path) -> io::Result<()
     // `RecoveryBalancer` could fork the history during such a long fault.
     let cuts_gossip = site.setup.is("link", "gossip-cut") && site.setup.is("balancers", "default");
     for (node, program) in rollback.into_iter().chain(nodes.iter().map(|node| (*node, new))) {
+        let is_last = nodes.last() == Some(&node);
+        if is_last {
+            // An upgraded node commits changes only while all nodes run.
+            change_access(site, &mut number)?;
+            access::check(site)?;
+        }
         site.stop(&[node])?;
+        let stopped = site.load.now();
+        site.lacks_commits = true;
         change_access(site, &mut number)?;
+        site.lacks_commits = false;
         site.note(format!("  host {} starts {}", node + 1, program.display()));
         site.cluster.change_program(program.to_owned());
-        if cuts_gossip && nodes.last() == Some(&node) {
+        if cuts_gossip && is_last {
             revoke_before_import(site, node, nodes[0], nodes[1])?;
         } else {
             site.launch(node)?;
         }
         crash(site, node)?;
+        access::add_quota_users(site, &(stopped..u64::MAX))?;
         access::check(site)?;
     }
     // Now the nodes seal the new log format, and the leader of the route store imports their users.
