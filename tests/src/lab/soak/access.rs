@@ -2,6 +2,7 @@
 
 use super::commands::is_pending;
 use super::faults::FaultKind;
+use super::pending::happens;
 use super::site::{Site, TIMEOUT};
 use super::tenants::{NEIGHBOUR, PASSWORD, add_user, ask, login, request};
 use crate::lab::cluster::Cluster;
@@ -257,8 +258,9 @@ pub(super) fn remove(site: &mut Site<'_>) -> io::Result<()> {
 }
 
 /// Removes the newest user and token, and bans a client, all at one node. The node may refuse to commit these changes.
+/// Those that it commits must hold at each running node, even while a fault lasts.
 pub(super) fn revoke_at(site: &mut Site<'_>, node: usize) -> io::Result<()> {
-    let api = site.cluster.api(node);
+    let (api, mut revoked) = (site.cluster.api(node), Vec::new());
     let commits = |site: &mut Site<'_>, line: String, body: Value| -> io::Result<bool> {
         let sent = format!("{line}?requireCommit=true");
         let response = site.beside_clients(TIMEOUT, move || request(api, &sent, &body))?;
@@ -272,11 +274,31 @@ pub(super) fn revoke_at(site: &mut Site<'_>, node: usize) -> io::Result<()> {
         let line = format!("DELETE /api/v1/{table}/{}", site.access.0[at].name);
         site.access.0[at].exists = commits(site, line, Value::Null)?.then_some(false);
         site.access.0[at].changed_at = site.load.now();
+        revoked.push(site.access.0[at].clone());
     }
     let name = format!("{}-banned", site.fresh_name());
     let is_banned = commits(site, "POST /api/v1/bans".to_owned(), json!({"kind": "client", "value": name}))?;
     record_ban(site, &name, is_banned.then_some(true));
-    Ok(())
+    revoked.extend(site.access.0.last().cloned());
+    revoked.iter().filter(|entry| entry.exists.is_some()).try_for_each(|entry| check_in_fault(site, entry))
+}
+
+/// Checks that no running node keeps contradicting a confirmed entry. An unclear response admits nobody, so it passes.
+fn check_in_fault(site: &mut Site<'_>, entry: &Entry) -> io::Result<()> {
+    let running: Vec<_> = site.members.iter().copied().filter(|node| site.cluster.runs(*node)).collect();
+    for node in running {
+        let (mqtt, api) = (site.cluster.mqtt(node), site.cluster.api(node));
+        let holds = happens(site, SPREADS, |site| {
+            let probed = entry.clone();
+            let found = site.beside_clients(TIMEOUT, move || probed.probe(mqtt, api).ok())?;
+            Ok(found.is_none() || found == entry.exists)
+        })?;
+        if !holds {
+            let wrong = format!("host {} ignores the committed change of {:?} {}", node + 1, entry.subject, entry.name);
+            site.load.report(Breach::Access, wrong);
+        }
+    }
+    site.turn()
 }
 
 /// Adds the ban of a client ID to the model.

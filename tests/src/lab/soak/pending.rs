@@ -126,8 +126,8 @@ pub(super) fn lift_pending_ban(site: &mut Site<'_>) -> io::Result<()> {
     site.until_healthy()
 }
 
-/// Returns whether `condition` becomes true within `limit`.
-fn happens(
+/// Returns whether `condition` becomes true within `limit`, which a fault does not extend.
+pub(super) fn happens(
     site: &mut Site<'_>,
     limit: Duration,
     mut condition: impl FnMut(&mut Site<'_>) -> io::Result<bool>,

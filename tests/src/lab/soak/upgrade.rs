@@ -22,9 +22,12 @@ pub(super) fn play(site: &mut Site<'_>, old: &Path, new: &Path) -> io::Result<()
     let nodes = site.draw_members(usize::MAX);
     let rollback = [(nodes[0], new), (nodes[0], old)];
     // `RecoveryBalancer` could fork the history during such a long fault.
-    let cuts_gossip = site.setup.is("link", "gossip-cut") && site.setup.is("balancers", "default");
+    let link = if site.setup.is("balancers", "default") { site.setup.get("link") } else { "" };
     for (node, program) in rollback.into_iter().chain(nodes.iter().map(|node| (*node, new))) {
         let is_last = nodes.last() == Some(&node);
+        if is_last && link == "stale-node" {
+            revoke_beside_stale_node(site, &mut number, nodes[0], nodes[1])?;
+        }
         if is_last {
             // An upgraded node commits changes only while all nodes run.
             change_access(site, &mut number)?;
@@ -37,7 +40,7 @@ pub(super) fn play(site: &mut Site<'_>, old: &Path, new: &Path) -> io::Result<()
         site.lacks_commits = false;
         site.note(format!("  host {} starts {}", node + 1, program.display()));
         site.cluster.change_program(program.to_owned());
-        if cuts_gossip && is_last {
+        if link == "gossip-cut" && is_last {
             revoke_before_import(site, node, nodes[0], nodes[1])?;
         } else {
             site.launch(node)?;
@@ -66,9 +69,36 @@ fn revoke_before_import(site: &mut Site<'_>, last: usize, hangs: usize, revokes:
     site.pass(NOTICED)?;
     access::revoke_at(site, revokes)?;
     site.end_fault()?;
+    // Only the leader imports. If this node kept the lead, the import would wait for its gossip and have its changes.
+    site.strike(FaultKind::Isolation, revokes, TIMEOUT)?;
     site.pass(NOTICED)?;
     site.cluster.net().drop_udp(revokes, false);
+    site.end_fault()?;
     site.until_ready()
+}
+
+/// Revokes access at an upgraded node while another one has no gossip, and again while that one is cut off. The old
+/// release on the last node delays the import.
+fn revoke_beside_stale_node(site: &mut Site<'_>, number: &mut usize, revokes: usize, stale: usize) -> io::Result<()> {
+    for is_cut_off in [false, true] {
+        change_access(site, number)?;
+        access::check(site)?;
+        site.note(format!("  host {} loses its gossip", stale + 1));
+        site.load.fault();
+        site.cluster.net().drop_udp(stale, true);
+        if is_cut_off {
+            site.strike(FaultKind::Isolation, stale, TIMEOUT)?;
+        }
+        site.pass(NOTICED)?;
+        access::revoke_at(site, revokes)?;
+        site.cluster.net().drop_udp(stale, false);
+        site.end_fault()?;
+        site.pass(NOTICED)?;
+        site.until_ready()?;
+        site.until_served("all nodes are ready")?;
+        access::check(site)?;
+    }
+    Ok(())
 }
 
 /// Kills a node within two seconds, starts it again, and waits until all nodes are ready.
