@@ -155,17 +155,12 @@ fn shows_quota(api: SocketAddr, tenant: &str) -> io::Result<bool> {
 
 /// Forgets the changes in the announced period of a restore, a recovery or a promotion, which P14 lets it undo.
 pub(super) fn roll_back(site: &mut Site<'_>, period: &Range<u64>) -> io::Result<()> {
+    let mut tenants = Vec::new();
     for entry in site.access.0.iter_mut().filter(|entry| period.contains(&entry.changed_at)) {
         entry.exists = None;
+        tenants.extend((entry.subject == Subject::Quota).then(|| entry.name.clone()));
     }
     // The user with whom a quota is probed may be lost too.
-    add_quota_users(site, period)
-}
-
-/// Adds the users with whom the quotas are probed that have changed in a period.
-pub(super) fn add_quota_users(site: &mut Site<'_>, period: &Range<u64>) -> io::Result<()> {
-    let quotas = site.access.0.iter().filter(|it| it.subject == Subject::Quota && period.contains(&it.changed_at));
-    let tenants: Vec<_> = quotas.map(|it| it.name.clone()).collect();
     tenants.iter().try_for_each(|tenant| add_user(site, tenant))
 }
 
@@ -202,13 +197,14 @@ fn confirmations(site: &mut Site<'_>, command: &str) -> io::Result<Vec<String>> 
     if outputs.is_empty() && site.step.is("how", "once") && !site.was_disturbed_lately() {
         return Err(io::Error::other(format!("`hermod {command}` fails without a fault")));
     }
-    Ok(outputs.into_iter().filter(|output| !is_pending(output)).collect())
+    // During an upgrade, a change that a majority has must stay, although it is not committed while a node is down.
+    let has_majority = |output: &str| output.contains("all nodes must confirm this change");
+    Ok(outputs.into_iter().filter(|output| !is_pending(output) || has_majority(output)).collect())
 }
 
 pub(super) fn add(site: &mut Site<'_>) -> io::Result<()> {
     let (subject, name) = (subject(site), site.fresh_name());
-    // Without commits, the user has to wait for `add_quota_users`.
-    if subject == Subject::Quota && !site.lacks_commits {
+    if subject == Subject::Quota {
         add_user(site, &name)?;
     }
     let command = match subject {

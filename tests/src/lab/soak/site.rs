@@ -69,8 +69,6 @@ pub(super) struct Site<'n> {
     pub(super) watch: Watch,
     /// Whether a step has overfilled a queue on purpose.
     pub(super) has_full_queue: bool,
-    /// Whether a node is down before the import of an upgrade, so that no change of access may count as committed.
-    pub(super) lacks_commits: bool,
     pub(super) program: PathBuf,
     /// Region of the nodes that are added from now on.
     pub(super) region: &'static str,
@@ -131,7 +129,6 @@ impl<'n> Site<'n> {
             service,
             watch: Watch::default(),
             has_full_queue: false,
-            lacks_commits: false,
             program: plan.program.clone(),
             region: FIRST_REGION,
             regions: vec![FIRST_REGION; net.hosts()],

@@ -29,15 +29,12 @@ pub(super) fn play(site: &mut Site<'_>, old: &Path, new: &Path) -> io::Result<()
             revoke_beside_stale_node(site, &mut number, nodes[0], nodes[1])?;
         }
         if is_last {
-            // An upgraded node commits changes only while all nodes run.
+            // An upgraded node commits revocations only while all nodes run.
             change_access(site, &mut number)?;
             access::check(site)?;
         }
         site.stop(&[node])?;
-        let stopped = site.load.now();
-        site.lacks_commits = true;
         change_access(site, &mut number)?;
-        site.lacks_commits = false;
         site.note(format!("  host {} starts {}", node + 1, program.display()));
         site.cluster.change_program(program.to_owned());
         if link == "gossip-cut" && is_last {
@@ -46,7 +43,6 @@ pub(super) fn play(site: &mut Site<'_>, old: &Path, new: &Path) -> io::Result<()
             site.launch(node)?;
         }
         crash(site, node)?;
-        access::add_quota_users(site, &(stopped..u64::MAX))?;
         access::check(site)?;
     }
     // Now the nodes seal the new log format, and the leader of the route store imports their users.
