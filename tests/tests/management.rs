@@ -205,9 +205,12 @@ fn a_banned_user_is_disconnected_even_if_the_node_checks_no_passwords() -> io::R
 }
 
 #[test]
-fn a_ban_that_has_already_ended_does_not_lift_the_current_one() -> io::Result<()> {
+fn a_ban_or_token_that_has_already_ended_is_refused() -> io::Result<()> {
     let node = Node::start_default()?;
     let ban = |until: Option<u64>| json!({ "kind": "user", "value": "ann", "untilMillis": until, "why": "floods" });
+    assert_eq!(call(api_of(&node), "POST", "/bans", &ban(Some(1_800_000_000)))?.0, 400);
+    let token = json!({ "name": "wall", "role": "view", "untilMillis": 1_800_000_000 });
+    assert_eq!(call(api_of(&node), "POST", "/tokens", &token)?.0, 400);
     ask(api_of(&node), "POST", "/bans", &ban(None))?;
     assert_eq!(call(api_of(&node), "POST", "/bans", &ban(Some(1_800_000_000)))?.0, 400);
     assert_eq!(ask(api_of(&node), "POST", "/bans", &ban(None))?["replaced"]["why"], "floods");
@@ -221,7 +224,13 @@ fn a_new_ban_reports_the_ban_that_it_replaces() -> io::Result<()> {
         let body = json!({ "kind": "user", "value": "ann", "untilMillis": until, "why": why });
         Ok::<_, io::Error>(ask(api_of(&node), "POST", "/bans", &body)?["replaced"]["why"].clone())
     };
-    assert_eq!([ban(Some(1), "over")?, ban(None, "floods")?], [Value::Null, Value::Null]);
+    wait_until("a short ban is added", LIMIT, || Ok(node.run(&["ban", "add", "user", "ann", "--for", "1s"])?.0))?;
+    wait_until(
+        "the short ban has ended",
+        LIMIT,
+        || Ok(ask(api_of(&node), "GET", "/bans", &Value::Null)? == json!([])),
+    )?;
+    assert_eq!(ban(None, "floods")?, Value::Null);
     assert_eq!(ban(None, "stolen")?, "floods");
     let (is_done, text) = node.run(&["ban", "add", "user", "ann", "--for", "1h"])?;
     assert!(is_done && text.contains("shortens a permanent ban") && text.contains("stolen"), "{text}");

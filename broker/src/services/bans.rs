@@ -1,6 +1,6 @@
 //! Changes the bans of the cluster, and applies them to this node.
 
-use super::editor::{Editor, refuse_if_deleted};
+use super::editor::{Editor, refuse_if_deleted, refuse_if_past};
 use base_types::{TenantId, WallMs};
 use hermod_data_path::delivery::node::Node;
 use hermod_data_path::records::events::other_tenant;
@@ -84,14 +84,10 @@ pub(crate) async fn add(editor: &Editor<'_>, tenant: &TenantId, mut ban: Ban) ->
     let what = format!("ban the {} {:?}", ban.kind.name(), ban.value);
     let added = editor.edit(&what, |draft| {
         refuse_if_deleted(draft, &key.tenant)?;
+        refuse_if_past(draft, until)?;
         // A ban with an end must not replace a longer one that is committed while it is pending.
         let old = if until.is_some() { draft.get(&key) } else { draft.peek(&key) };
         let old = old.filter(|old| !old.has_expired(draft.now()));
-        if old.is_some() && until.is_some_and(|until| until <= draft.now()) {
-            let why = "untilMillis is in the past, so this would lift the current ban; give the end in milliseconds \
-                       since 1970, or remove the ban";
-            return Err(AskError::Refused(why.to_owned()));
-        }
         if old.as_ref().zip(until).is_none_or(|(old, until)| until >= end_of(old)) {
             draft.mark_as_revocation();
         }

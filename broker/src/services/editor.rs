@@ -4,7 +4,7 @@ use super::tenants::is_disabled;
 use super::{peers, recheck};
 use crate::cluster::Membership;
 use axum::http::StatusCode;
-use base_types::TenantId;
+use base_types::{TenantId, WallMs};
 use futures_util::future::join_all;
 use management::words::{count, list, shell};
 use management::{AskError, ask};
@@ -235,6 +235,15 @@ pub(crate) fn check_deletion(is_deleted: bool, tenant: &TenantId) -> Result<(), 
     Err(AskError::conflict(format!(
         "the tenant {name:?} was deleted; `hermod tenant set {quoted} Enabled=true` reuses it"
     )))
+}
+
+/// Refuses a ban or token that would never be in force, and would only end the one that it replaces.
+pub(crate) fn refuse_if_past(draft: &Draft<'_>, until: Option<WallMs>) -> Result<(), AskError> {
+    if until.is_some_and(|until| until <= draft.now()) {
+        let why = "the end is in the past; give untilMillis in milliseconds since 1970, or check the clocks";
+        return Err(AskError::Refused(why.to_owned()));
+    }
+    Ok(())
 }
 
 /// Refuses a new user who would log in with the same name as a user of another tenant: `ann` of the tenant `acme`, and

@@ -4,7 +4,7 @@
 //! The token of a tenant has its hash in the field `tenantHash` instead of `hash`. So a node that does not know such
 //! tokens refuses them, and never takes one for a token of the whole cluster.
 
-use super::editor::{Editor, refuse_if_deleted};
+use super::editor::{Editor, refuse_if_deleted, refuse_if_past};
 use super::errors::refused;
 use crate::cluster::{AgreeError, SharedSettings};
 use base_types::{NodeId, TenantId, WallMs};
@@ -183,6 +183,7 @@ pub(crate) async fn add(editor: &Editor<'_>, token: Token) -> Result<NewToken, A
     let what = format!("create the token {name:?}");
     let added = editor.edit(&what, |draft| {
         refuse_if_deleted(draft, &key.tenant)?;
+        refuse_if_past(draft, until_millis.map(WallMs))?;
         draft.replace(key.clone(), value.to_string(), until_millis.map(WallMs));
         Ok(())
     });
