@@ -94,6 +94,21 @@ fn each_tenant_has_its_own_settings_from_the_file_and_from_commands() -> io::Res
 }
 
 #[test]
+fn a_tenant_can_be_disabled_although_its_settings_contradict_new_defaults() -> io::Result<()> {
+    let mut node = node("")?;
+    assert!(node.run(&["tenant", "set", "acme", "MinKeepAliveSeconds=100"])?.0);
+    node.daemon().kill()?;
+    let top = "tenantSettings: {MaxKeepAliveSeconds: 90}\n".to_owned();
+    node.restart_with(NodeSetup { top, arguments: tenant_logins()?, ..NodeSetup::default() })?;
+    let (is_set, why) = node.run(&["tenant", "set", "acme", "MaximumQoS=1"])?;
+    assert!(!is_set && why.contains("is more than MaxKeepAliveSeconds"), "{why}");
+    let (is_set, why) = node.run(&["tenant", "set", "acme", "Enabled=false"])?;
+    assert!(is_set, "{why}");
+    assert_ne!(Client::refused(node.mqtt(), &live("acme", "a"))?, 0);
+    Ok(())
+}
+
+#[test]
 fn each_quota_holds_on_three_nodes_and_after_a_restart() -> io::Result<()> {
     let (net, scratch) = (Net::loopback(3), TempDir::new()?);
     let setup = ClusterSetup { arguments: tenant_logins()?, ..ClusterSetup::of(3)? };

@@ -263,14 +263,14 @@ impl TenantSettings {
             }
         }
         let settings = self.resolve(tenant, self.with_file(tenant, &set));
-        if let Some(contradiction) = settings.contradictions().pop() {
-            return Err(refused(contradiction));
-        }
         // No pending change may hit a later tenant with this name, not even a revocation.
         let is_deleted = draft.get(&deletion_of(tenant)).is_some_and(|row| row.value == DELETED);
         if !settings.enabled && changes.keys().eq([ENABLED]) {
             draft.mark_as_revocation();
             return Ok(());
+        }
+        if let Some(contradiction) = settings.contradictions().pop() {
+            return Err(refused(contradiction));
         }
         changes.keys().for_each(|name| drop(draft.get(&key(tenant, name))));
         if is_deleted && settings.enabled {
