@@ -570,7 +570,8 @@ fn a_partial_restore_names_the_users_that_it_revives_and_skips_those_whose_login
     run(&node, &["user", "add", "--generate", "--tenant", "acme"], &["eve"])?;
     run(&node, &["backup", "create"], &[&file])?;
     run(&node, &["user", "remove", "--tenant", "acme"], &["eve"])?;
-    run(&node, &["user", "add", "--generate"], &["acme/eve"])?;
+    let text = run(&node, &["user", "add", "--generate"], &["acme/eve"])?;
+    assert!(text.contains("a slash does not select a tenant"), "{text}");
     run(&node, &["user", "remove", "--tenant", "acme"], &["bob"])?;
     let text = run(&node, &["restore", "--tenant", "acme"], &[&file])?;
     assert!(text.contains("The restore has added 1 user (\"bob\")."), "{text}");

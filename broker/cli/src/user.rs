@@ -160,7 +160,13 @@ pub fn run_user(args: &UserArgs) -> Result<(), CliError> {
                     .into(),
             )),
             Some(file) => add_to_file(file, new),
-            None => add(&node()?, new, rules.acl()),
+            None => {
+                add(&node()?, new, rules.acl())?;
+                if !args.access.has_tenant() {
+                    warn_of_tenant_prefix(&new.user.name);
+                }
+                Ok(())
+            }
         },
         UserCommand::Passwd(new) => match &new.user.file {
             Some(file) => change_in_file(file, new),
@@ -228,6 +234,16 @@ fn add(node: &Node, new: &NewPassword, acl: Option<Value>) -> Result<(), CliErro
         ));
     }
     Ok(())
+}
+
+/// Warns if a name looks like the login of a tenant's user.
+fn warn_of_tenant_prefix(name: &str) {
+    if let Some((tenant, user)) = name.split_once('/') {
+        output::warn(format_args!(
+            "a slash does not select a tenant; if this user belongs in the tenant {tenant:?}, remove it, and add \
+             {user:?} with --tenant"
+        ));
+    }
 }
 
 fn change_password(node: &Node, new: &NewPassword) -> Result<(), CliError> {
