@@ -77,7 +77,8 @@ async fn delete(
     // A pending deletion may be discarded, and the next steps can't tell it from an earlier one.
     if let Some(pending) = disabled.warning {
         audit!(management.gate, &caller, {}, "began to delete the tenant {name:?}");
-        return Err(Problem::Unavailable(format!("no data was deleted, because {pending}")));
+        let done = "the tenant is disabled and its API tokens are revoked";
+        return Err(Problem::Unavailable(format!("{done}, but no data was deleted, because {pending}")));
     }
     // If a node does not answer, its sessions are left, and the next question finds that out.
     let ended = ask_all(&*management.cluster, &ask::EndSessionsOfTenant { name: name.clone() }).await;
