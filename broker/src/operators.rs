@@ -34,7 +34,7 @@ use crate::cluster::{Membership, Status, wait_for_log_format};
 use crate::metadata::{Metadata, losses};
 use crate::services::editor::Editor;
 use crate::services::errors::refused;
-use crate::services::peers::{Answer, call};
+use crate::services::peers::{Answer, call, check_sender};
 use crate::services::tokens::{OwnToken, Tokens};
 use crate::services::{self, Services, acl, deleted_data, recheck};
 use async_trait::async_trait;
@@ -447,8 +447,12 @@ impl Handler for Answering {
         // A node with a later release may pass on a request that is unknown here. Dropping `reply` refuses the call.
         let Some(question) = Question::from_bytes(&body) else { return };
         let nodes = Arc::clone(&self.0);
+        let checked = check_sender(&body, nodes.host.log_format().writes() >= metadata_store::LOG_FORMAT);
         isolated("operator request").spawn(async move {
-            let answer = Answer::from(nodes.answer(question).await);
+            let answer = Answer::from(match checked {
+                Ok(()) => nodes.answer(question).await,
+                Err(refusal) => Err(refusal),
+            });
             reply.send(serde_json::to_vec(&answer).unwrap_or_default().into());
         });
     }

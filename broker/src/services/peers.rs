@@ -11,6 +11,9 @@ use std::time::Duration;
 /// Time limit for the answer of another node to an operator's request ([`Question`]). Some requests have a longer limit
 /// ([`Question::timeout`]).
 const DEADLINE: Duration = Duration::from_secs(5);
+/// Last byte of a question from a node that checks API tokens against the tables. Releases up to 0.3.0 don't send it,
+/// and skip it as whitespace.
+const KNOWS_TABLES: u8 = b'\n';
 
 /// Answer to an operator's request ([`Question`]) that another node passed on, encoded as JSON.
 #[derive(Serialize, Deserialize)]
@@ -58,7 +61,8 @@ pub(crate) async fn ask<Q: Ask>(mesh: &dyn Mesh, to: NodeId, question: Q) -> Res
 
 /// Like [`ask`], for a question that this node only passes on.
 pub(crate) async fn call(mesh: &dyn Mesh, to: NodeId, question: &Question) -> Result<Value, AskError> {
-    let body = question.to_bytes()?;
+    let mut body = question.to_bytes()?;
+    body.push(KNOWS_TABLES);
     let deadline = question.timeout().max(DEADLINE);
     let answer =
         mesh.call(to, Lane::Bulk, Service::ADMIN, body.into(), deadline).await.map_err(|error| match error {
@@ -72,6 +76,17 @@ pub(crate) async fn call(mesh: &dyn Mesh, to: NodeId, question: &Question) -> Re
     answer.into()
 }
 
+/// Refuses the question of an older release once this node `has_switched` to the tables. That release gets no replica
+/// of them, so it accepts API tokens that have been removed.
+pub(crate) fn check_sender(body: &[u8], has_switched: bool) -> Result<(), AskError> {
+    if has_switched && body.last() != Some(&KNOWS_TABLES) {
+        let why = "the cluster has been upgraded, and refuses requests through nodes of older releases; upgrade this \
+                   node, or use another one";
+        return Err(AskError::Refused(why.to_owned()));
+    }
+    Ok(())
+}
+
 /// Reads the id of a node, 16 hexadecimal digits.
 pub(crate) fn node_id(text: &str) -> Result<NodeId, String> {
     let id = u64::from_str_radix(text, 16);
@@ -81,6 +96,15 @@ pub(crate) fn node_id(text: &str) -> Result<NodeId, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_older_release_is_answered_only_until_the_switch() {
+        let old = Question::from(management::ask::Tenants).to_bytes().unwrap();
+        let new = [&old[..], &[KNOWS_TABLES]].concat();
+        assert!(Question::from_bytes(&new).is_some());
+        let answered = |has_switched| [&old, &new].map(|body| check_sender(body, has_switched).is_ok());
+        assert_eq!([answered(false), answered(true)], [[true, true], [false, true]]);
+    }
 
     #[test]
     fn an_error_of_another_node_keeps_its_http_status() {
