@@ -15,7 +15,7 @@ use crate::lab::findings::Breach;
 use crate::wire::{Connect, Level};
 use crate::{Client, http};
 use serde_json::{Value, json};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use std::{fs, io};
 
 const READ: &str = "GET /api/v1/bans";
@@ -111,18 +111,31 @@ pub(super) fn remove_pending_additions(site: &mut Site<'_>) -> io::Result<()> {
     Ok(())
 }
 
-/// Bans a client and lifts the ban at a node that is cut off. The majority then commits the same ban, which must stay.
+/// Bans two clients at a node that is cut off, lifts one ban and shortens the other. The majority then commits the
+/// same bans, which must stay.
 pub(super) fn lift_pending_ban(site: &mut Site<'_>) -> io::Result<()> {
+    const SHORT: Duration = Duration::from_secs(5);
     let (name, own, node) = (site.fresh_name(), format!("Bearer {TOKEN}"), followers_first(site)[0]);
     site.strike(FaultKind::Isolation, node, TIMEOUT)?;
     send(site, node, &own, "POST /api/v1/bans", &json!({"kind": "client", "value": name}))?;
     let lifted = send(site, node, &own, &format!("DELETE /api/v1/bans?kind=client&value={name}"), &Value::Null)?;
     site.note(format!("  the lift of the ban gets the response {lifted:?}"));
-    site.insist(&["ban", "add", "client", &name])?;
-    record_ban(site, &name, Some(true));
+    let other = format!("{name}-shortened");
+    let mut ban = json!({"kind": "client", "value": other});
+    send(site, node, &own, "POST /api/v1/bans", &ban)?;
+    let end = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default() + SHORT;
+    ban["untilMillis"] = json!(end.as_millis() as u64);
+    let shortened = send(site, node, &own, "POST /api/v1/bans", &ban)?;
+    site.note(format!("  the shorter ban gets the response {shortened:?}"));
+    for id in [&name, &other] {
+        site.insist(&["ban", "add", "client", id])?;
+        record_ban(site, id, Some(true));
+    }
     site.end_fault()?;
     // The node commits a new change only after its pending ones are decided.
     site.insist_at(node, &["ban", "add", "client", &format!("{name}-later")])?;
+    // The bans are probed after the step. By then, the shorter one must have ended.
+    site.pass(SHORT)?;
     site.until_healthy()
 }
 
