@@ -105,7 +105,7 @@ pub(super) static CLUSTER: Kind = Kind {
         ("balancers", &["default", "bifromq"]),
         ("stream", &["created", "declared", "oversized"]),
         ("quotas", &["no", "yes"]),
-        ("link", &["fast", "slow", "gossip-cut", "stale-node"]),
+        ("link", &["fast", "slow", "gossip-cut", "stale-node", "old-node"]),
         ("http", &["no", "yes"]),
         ("jwt", &["no", "yes"]),
         PLANT,

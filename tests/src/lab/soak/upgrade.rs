@@ -1,9 +1,13 @@
 //! Upgrades the nodes from an older release, while operators change access and nodes are killed.
 
-use super::access;
+use super::access::{self, SPREADS};
 use super::faults::FaultKind;
+use super::pending::happens;
 use super::site::{Site, TIMEOUT};
 use super::steps::StepList;
+use super::tenants::request;
+use crate::lab::findings::Breach;
+use serde_json::Value;
 use std::io;
 use std::path::Path;
 use std::time::Duration;
@@ -51,7 +55,39 @@ pub(super) fn play(site: &mut Site<'_>, old: &Path, new: &Path) -> io::Result<()
         let leader = site.cluster.leader("dist").unwrap_or(nodes[0]);
         crash(site, leader)?;
     }
-    Ok(())
+    if link == "old-node" { join_old_node(site, old, new) } else { Ok(()) }
+}
+
+/// Lets an empty node of the older release join after the import, and removes it again. It would accept removed API
+/// tokens, so the upgraded nodes must refuse the requests that it passes on (P14).
+fn join_old_node(site: &mut Site<'_>, old: &Path, new: &Path) -> io::Result<()> {
+    site.until(TIMEOUT, |site| {
+        let waits = site.members.iter().find(|node| !site.cluster.data(**node).join("archived-settings").is_dir());
+        Ok(waits.map(|node| format!("host {} has not finished the import", node + 1)))
+    })?;
+    // The host does not become a member, so no client or command uses it.
+    let host = site.unused_hosts()[0];
+    site.cluster.change_program(old.to_owned());
+    site.start_empty(host, None)?;
+    site.cluster.change_program(new.to_owned());
+    let (api, name) = (site.cluster.api(host), site.names[host].clone());
+    let get = |site: &mut Site<'_>, line: &'static str| site.retry(move |_, _| request(api, line, &Value::Null));
+    site.until(TIMEOUT, |site| {
+        let cluster = get(site, "GET /cluster")?;
+        let alive = cluster["nodes"].as_array().into_iter().flatten().filter(|node| node["state"] == "alive").count();
+        Ok((alive <= site.members.len()).then(|| format!("the old node does not see all others: {cluster}")))
+    })?;
+    let lists_clients = happens(site, SPREADS, |site| {
+        let page = get(site, "GET /api/v1/clients")?;
+        Ok(page["clients"].as_array().into_iter().flatten().any(|client| client["state"] == "connected"))
+    })?;
+    if lists_clients {
+        site.load.report(Breach::Access, "a node of the older release lists the clients of upgraded nodes".to_owned());
+    }
+    site.stop(&[host])?;
+    site.give_up(&[host]);
+    site.insist_unless(&["evict", &name], &["no node has the name"])?;
+    site.cluster.wipe(host)
 }
 
 /// Starts the last node while another one hangs, which delays the import of the users. Meanwhile, a third node loses
