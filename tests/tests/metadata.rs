@@ -420,6 +420,8 @@ fn an_upgraded_node_with_damaged_bans_refuses_clients_and_says_why() -> io::Resu
             Ok(cluster.unready(0).is_some_and(|why| why.contains("users or bans is damaged")))
         })?;
         assert_ne!(connack(cluster.mqtt(0), "thief"), Some(0));
+        let (code, text) = cluster.run(0, &["backup", "create", &scratch.path().join("b").display().to_string()])?;
+        assert!(code != Some(0) && text.contains("a backup would be incomplete"), "{text}");
         cluster.kill(0)?;
     }
     let log = fs::read_to_string(cluster.log(0))?;
