@@ -198,13 +198,14 @@ impl Metadata {
         let (parts, node) = (Arc::clone(&self.migration.parts), Arc::clone(&self.node));
         let archived = base_task::critical("archive of settings").spawn_blocking(move || {
             let view = parts.store.view();
-            let written = interim_changes(view);
+            let mut written = interim_changes(view);
             if !written.is_empty() {
                 info!(
                     rows = written.len(),
                     "users, tokens and other settings are now in the route store; their files move to archived-settings"
                 );
             }
+            written.retain(|(key, _)| !view.read_committed(|tables| tables.was_removed(key)).unwrap_or(false));
             let committed = |key: &Key| view.read_committed(|tables| tables.get(key));
             for text in differences(&written, &gossiped.removals(), committed) {
                 warn!("{text}");
@@ -236,7 +237,7 @@ fn interim_changes(view: &View) -> Vec<(Key, WallMs)> {
 
 /// Describes the written and removed rows of this node that the tables lack. `committed` reads a row of the tables.
 ///
-/// Such changes are not repeated: the tables have no record of whether a missing row was removed later.
+/// Such changes are not repeated: the tables have no record of removals before the import.
 fn differences(
     written: &[(Key, WallMs)],
     removed: &[(Key, WallMs)],

@@ -115,6 +115,11 @@ impl Tables<'_> {
         Ok(self.load(&removal_key(key))?.unwrap_or_default())
     }
 
+    /// Returns whether this row has been removed since the import, or in rare cases one that shares its slot.
+    pub fn was_removed(self, key: &Key) -> Result<bool, KvError> {
+        Ok(self.removals(key)?.found.is_some())
+    }
+
     pub(crate) fn decision(self, node: NodeId) -> Result<Option<Decision>, KvError> {
         self.load(&decision_key(node))
     }

@@ -158,6 +158,15 @@ async fn a_change_on_top_of_an_overruling_revocation_does_not_undo_a_later_chang
 }
 
 #[tokio::test(start_paused = true)]
+async fn the_tables_tell_a_removed_row_from_one_that_never_existed() {
+    let (cluster, ann, bob) = (Cluster::start().await, ann(), key(Table::Users, "bob"));
+    cluster.change(0, set(&ann, "ann")).await;
+    cluster.change(0, revoke(&ann)).await;
+    let was_removed = |key| cluster.stores[0].view().read_committed(|tables| tables.was_removed(key)).unwrap();
+    assert_eq!([&ann, &bob].map(was_removed), [true, false]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_pending_removal_spares_the_replacement_of_its_row() {
     let (cluster, token) = (Cluster::start().await, key(Table::Tokens, "ci"));
     cluster.change(0, set(&token, "old")).await;
