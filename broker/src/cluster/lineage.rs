@@ -217,7 +217,8 @@ fn archive(name: &str, path: &Path) -> io::Result<()> {
         let archived = archive_file(path)?;
         warn!(
             path = %archived.display(),
-            "this node has joined another cluster, and uses the {name} of that cluster; its own {name} are archived in {}",
+            "this node has joined another cluster, or returned without replicas after an upgrade, and uses the {name} \
+             of the cluster; its own {name} are archived in {}, so repeat any changes that only this node had",
             archived.display()
         );
     }
