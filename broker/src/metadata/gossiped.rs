@@ -179,7 +179,8 @@ impl Gossiped {
             || self.host.replicas(STORE).iter().any(|own| is_majority(&own.voters, own.replica, &agrees))
     }
 
-    /// Returns the names of the route store's other members that `agrees` rejects. An evicted node needs gossip to rejoin.
+    /// Returns the names of the route store's other members that `agrees` rejects. An evicted node needs gossip to
+    /// rejoin.
     fn members_without(&self, agrees: impl Fn(NodeId) -> bool) -> Vec<String> {
         let Some(status) = &self.status else { return Vec::new() };
         let (me, evicted) = (status.cluster.me().node, status.evicted());

@@ -322,7 +322,8 @@ impl Store {
         self.enqueue(turn, change).await.map(|()| Some(Outcome::Pending(id)))
     }
 
-    /// Writes a change to the interim rows, and returns `if_confirmed` if the other nodes confirm them before the import begins.
+    /// Writes a change to the interim rows, and returns `if_confirmed` if the other nodes confirm them before the
+    /// import begins.
     async fn write_interim(
         &self,
         interim: &dyn Interim,

@@ -254,7 +254,7 @@ pub(super) fn remove(site: &mut Site<'_>) -> io::Result<()> {
 }
 
 /// Removes the newest user and token, and bans a client, all at one node. The node may refuse to commit these changes.
-/// Those that it commits must hold at each running node, even while a fault lasts.
+/// Each committed change must hold at each running node, even while a fault lasts.
 pub(super) fn revoke_at(site: &mut Site<'_>, node: usize) -> io::Result<()> {
     let (api, mut revoked) = (site.cluster.api(node), Vec::new());
     let commits = |site: &mut Site<'_>, line: String, body: Value| -> io::Result<bool> {
