@@ -17,7 +17,7 @@ pub(crate) struct DataDir {
     marks: Mutex<Marks>,
 }
 
-/// The two versions of the Raft log format in the `FORMAT` file of a data directory. Neither ever decreases.
+/// The two versions of the Raft log format in the `FORMAT` file of a data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Marks {
     /// Version of the Raft log format that a build must be able to read. Other builds refuse to open the directory.
@@ -155,13 +155,22 @@ impl DataDir {
     /// Raises the versions of the Raft log format in the `FORMAT` file, first on disk and then in memory. If a version
     /// changes, the call blocks for two fsyncs.
     pub(crate) fn raise(&self, to: Marks) -> Result<(), OpenError> {
+        self.change(|marks| Marks { sealed: marks.sealed.max(to.sealed), writes: marks.writes.max(to.writes) })
+    }
+
+    /// Like [`Self::raise`], but lowers the version that this node may write. The seal stays.
+    pub(crate) fn lower(&self, writes: u32) -> Result<(), OpenError> {
+        self.change(|marks| Marks { writes: marks.writes.min(writes), ..marks })
+    }
+
+    fn change(&self, change: impl FnOnce(Marks) -> Marks) -> Result<(), OpenError> {
         let mut marks = self.marks.lock();
-        let raised = Marks { sealed: marks.sealed.max(to.sealed), writes: marks.writes.max(to.writes) };
-        if raised != *marks {
+        let changed = change(*marks);
+        if changed != *marks {
             let path = self.path.join(FORMAT);
-            let written = base_files::replace(&path, raised.text(self.node).as_bytes());
+            let written = base_files::replace(&path, changed.text(self.node).as_bytes());
             written.map_err(|source| OpenError::Io { doing: "write", path, source })?;
-            *marks = raised;
+            *marks = changed;
         }
         Ok(())
     }

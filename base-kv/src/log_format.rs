@@ -3,24 +3,32 @@
 use crate::data_dir::{DataDir, Marks, OpenError};
 use crate::off_thread::off_thread;
 use base_kv_api::{KvError, NEWEST_LOG_FORMAT};
-use std::sync::Arc;
+use base_types::NodeId;
 use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{Arc, OnceLock};
+
+/// Returns the format that another node writes.
+type Reports = Box<dyn Fn(NodeId) -> u32 + Send + Sync>;
 
 /// Formats of a node's Raft log entries: the newest one that the node may write, and the one that a build must be able
 /// to read to open the data directory.
 ///
 /// A cluster changes to a newer format in two steps. First every node seals its data directory, so that no older build
 /// can open it again and misread the Raft log. Once all nodes have done that, each may write the new format.
+///
+/// That decision holds only for the Raft groups in which it was made. A node that joins another cluster, or undoes a
+/// recovery, falls back to the format of its new peers.
 pub struct LogFormat {
     /// Data directory of the node. `None` for a simulated disk, which no other build ever opens.
     data_dir: Option<Arc<DataDir>>,
     writes: AtomicU32,
+    reports: OnceLock<Reports>,
 }
 
 impl LogFormat {
     pub(crate) fn new(data_dir: Option<Arc<DataDir>>) -> Self {
         let writes = data_dir.as_ref().map_or(NEWEST_LOG_FORMAT, |data_dir| data_dir.marks().writes);
-        Self { data_dir, writes: AtomicU32::new(writes) }
+        Self { data_dir, writes: AtomicU32::new(writes), reports: OnceLock::new() }
     }
 
     pub(crate) fn may_write(&self, format: u32) -> bool {
@@ -47,7 +55,7 @@ impl LogFormat {
         self.raise(Marks { sealed: format, writes: 0 }).await
     }
 
-    /// Allows the ranges of this node to write `format`, for good. Call this only when every node that may receive the
+    /// Allows the ranges of this node to write `format`. Call this only when every node that may receive the
     /// Raft log has sealed its data directory for that format.
     ///
     /// # Errors
@@ -58,10 +66,55 @@ impl LogFormat {
         Ok(())
     }
 
+    /// Sets the function that returns the format that another node writes, or the first format if that is unknown.
+    /// Without it, this node never falls back. Only the first call has an effect.
+    pub fn compare_with(&self, written_by: impl Fn(NodeId) -> u32 + Send + Sync + 'static) {
+        drop(self.reports.set(Box::new(written_by)));
+    }
+
+    /// Stops writing any newer format than `leader` does. Call it before this node enters that leader's Raft group from
+    /// another history.
+    pub(crate) async fn fall_back_to(&self, leader: NodeId) -> Result<(), KvError> {
+        let Some(format) = self.reports.get().map(|written_by| written_by(leader)) else { return Ok(()) };
+        if self.writes.fetch_min(format, Ordering::Relaxed) > format {
+            tracing::info!(format, %leader, "this node falls back to the Raft log format of node {leader}, whose cluster it joins");
+        }
+        let lowered = self.store(move |data_dir| data_dir.lower(format)).await;
+        lowered.map_err(|error| KvError { doing: "fall back to an older Raft log format", cause: error.to_string() })
+    }
+
     async fn raise(&self, to: Marks) -> Result<(), OpenError> {
+        self.store(move |data_dir| data_dir.raise(to)).await
+    }
+
+    async fn store(
+        &self,
+        change: impl FnOnce(&DataDir) -> Result<(), OpenError> + Send + 'static,
+    ) -> Result<(), OpenError> {
         let Some(data_dir) = self.data_dir.clone() else { return Ok(()) };
-        let raised = off_thread(move || data_dir.raise(to)).await;
-        raised
+        let stored = off_thread(move || change(&data_dir)).await;
+        stored
             .map_err(|e| KvError { doing: "write the Raft log format of the data directory", cause: e.to_string() })?
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_node_falls_back_to_an_older_format_across_restarts_and_keeps_its_seal() {
+        let directory = tempfile::tempdir().unwrap();
+        let open = || LogFormat::new(Some(Arc::new(DataDir::open(directory.path(), NodeId(9)).unwrap())));
+        let format = open();
+        format.compare_with(|node| u32::try_from(node.0).unwrap());
+        format.allow(4).await.unwrap();
+        format.fall_back_to(NodeId(5)).await.unwrap();
+        assert_eq!(format.writes(), 4);
+        format.fall_back_to(NodeId(3)).await.unwrap();
+        assert_eq!(format.writes(), 3);
+        drop(format);
+        let format = open();
+        assert_eq!((format.sealed(), format.writes()), (NEWEST_LOG_FORMAT, 3));
     }
 }

@@ -102,6 +102,7 @@ impl Inner {
         let others = try_join_all(asked).await?;
         let mut mistakes: Vec<Mistake> = others.into_iter().flatten().collect();
         mistakes.push(Mistake { recovered, client, earlier });
+        self.shared.log_format.fall_back_to(node).await?;
         let _undoing = self.shared.network.quarantine.undoing();
         let undone = self.undo(&mut slots, mistakes).await;
         // The commands for the other ranges were computed from the recovered data too.

@@ -243,9 +243,9 @@ impl super::Host {
                     return Err(error);
                 }
                 let at_most = if theirs.rank == Rank::Data { Rank::Metadata } else { Rank::Nothing };
-                inner.leave(pairs, at_most, Cause::Outranked).await.map(|_| Met::GaveWay)
+                inner.leave(pairs, other, at_most, Cause::Outranked).await.map(|_| Met::GaveWay)
             }
-            LineageDecision::Follow => inner.leave(pairs, left, Cause::Operator).await.map(|_| Met::Archived),
+            LineageDecision::Follow => inner.leave(pairs, other, left, Cause::Operator).await.map(|_| Met::Archived),
             LineageDecision::Wait { here } => {
                 let here = if precedence.is_eq() { here } else { precedence.is_lt() };
                 if here {
@@ -283,7 +283,7 @@ impl super::Host {
                 return Err(ExecuteError::Unfit { replica: replica.id, why });
             }
         }
-        inner.leave(pairs, Rank::Data, Cause::Operator).await
+        inner.leave(pairs, other, Rank::Data, Cause::Operator).await
     }
 }
 
@@ -439,7 +439,13 @@ impl Inner {
 
     /// Stops these replicas, and sets their data aside on disk in one write. Fails if one of them has a higher rank
     /// than `at_most`.
-    async fn leave(&self, pairs: Vec<Pair>, at_most: Rank, cause: Cause) -> Result<Vec<ReplicaId>, ExecuteError> {
+    async fn leave(
+        &self,
+        pairs: Vec<Pair>,
+        other: &OtherLineage,
+        at_most: Rank,
+        cause: Cause,
+    ) -> Result<Vec<ReplicaId>, ExecuteError> {
         pairs.iter().for_each(|(replica, other)| replica.yield_to(*other));
         sleep(SETTLE).await;
         let mut slots = self.slots.lock().await;
@@ -447,6 +453,7 @@ impl Inner {
         if slots.closed || !pairs.iter().all(|(replica, _)| runs(replica)) {
             return Err(ExecuteError::Changing);
         }
+        self.shared.log_format.fall_back_to(other.leader.1).await?;
         for (replica, _) in &pairs {
             self.replicas.write().remove(&replica.id.counter);
             if let Some(client) = self.registered(replica.store, replica.range.id) {

@@ -1,7 +1,7 @@
 //! Handles requests of other nodes to the replicas on this node.
 
 use super::notes::{Note, Origin};
-use super::record::State;
+use super::record::{Record, State};
 use super::retire::{read_proof, removed};
 use super::{Inner, Slots};
 use crate::off_thread::off_thread;
@@ -390,6 +390,12 @@ impl Inner {
         }
         if self.is_in_other_cluster(store, address.range) {
             return Err(failed("this node belongs to another cluster"));
+        }
+        if !slots.records.iter().any(Record::is_live)
+            && let Some(leader) = members.get_node(&address.from)
+        {
+            // The format of this node may stem from another cluster.
+            self.shared.log_format.fall_back_to(leader.0).await.map_err(failed)?;
         }
         let broken = self
             .broken

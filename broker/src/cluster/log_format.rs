@@ -3,18 +3,22 @@
 //!
 //! The switch has two steps. When all nodes can read a format, each node seals its data directory for it: releases that
 //! can't read the format can't open the directory any more. When all nodes have sealed their directories, each node
-//! begins to write the format. There is no way back, and a node of an older release that joins later gets no replica.
+//! begins to write the format. From then on, a node of an older release that joins later gets no replica.
 //! Each node reports by gossip which format it reads, seals and writes.
+//!
+//! Another cluster, or a recovery that is later undone, may have switched without the older nodes. So a node follows the
+//! switch of other nodes only if all histories that it sees have made it.
 //!
 //! Nodes of release 0.0.0 can't read the oldest format that this release writes. So a node stores nothing, and accepts
 //! no clients, until it knows that all nodes run a later release.
 
-use super::facts::{ABOUT, LOG_FORMAT, LogFormats};
+use super::facts::{ABOUT, LOG_FORMAT, LogFormats, decode_replicas, replicas_key};
+use super::lineage::STORE;
 use super::status::Status;
 use base_cluster::{Cluster, Facts, Members};
 use base_kv::{Host, LogFormat, OpenError};
 use base_kv_api::balance::RegionState;
-use base_kv_api::{NEWEST_LOG_FORMAT, OLDEST_LOG_FORMAT};
+use base_kv_api::{NEWEST_LOG_FORMAT, OLDEST_LOG_FORMAT, RangeId};
 use base_types::NodeId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -40,6 +44,13 @@ fn own(format: &LogFormat) -> LogFormats {
     LogFormats { reads: NEWEST_LOG_FORMAT, sealed: format.sealed(), writes: format.writes() }
 }
 
+/// Publishes the formats of this node, and lets it compare them with those of other nodes.
+pub(super) fn connect(cluster: &Cluster, host: &Host) {
+    let facts = cluster.facts();
+    host.log_format().compare_with(move |node| published(&facts.borrow(), node).writes);
+    publish(cluster, host);
+}
+
 /// Reports by gossip which formats of the Raft log this node reads and writes.
 pub(super) fn publish(cluster: &Cluster, host: &Host) {
     if let Err(error) = cluster.publish(LOG_FORMAT, own(host.log_format()).encode()) {
@@ -59,7 +70,7 @@ enum Step {
 }
 
 /// Returns the next step of this node towards a newer format of the Raft log. `me` are the formats of this node,
-/// `others` those of all nodes that may get the Raft log, and `written` is the newest format that a live node writes.
+/// `others` those of all nodes that may get the Raft log, and `written` is the result of [`written_by_all`].
 fn next(me: LogFormats, others: &[LogFormats], written: u32) -> Option<Step> {
     // A node writes a format only after all nodes have sealed their data directories for it.
     let written = written.min(me.reads);
@@ -156,9 +167,23 @@ pub(crate) fn awaited_nodes(status: &Status) -> Vec<String> {
     unsealed.map(|(node, _)| status.name_of(node)).collect()
 }
 
+/// Returns the newest format that each history has switched to, or 0 if no peer is in the `own` cluster. `peers` has
+/// the range of each node's route store, and the format that the node writes.
+fn written_by_all(own: Option<RangeId>, peers: impl IntoIterator<Item = (RangeId, u32)>) -> u32 {
+    let mut newest = BTreeMap::new();
+    for (history, writes) in peers {
+        newest.entry(history).and_modify(|newest| *newest = writes.max(*newest)).or_insert(writes);
+    }
+    let sees_own = own.is_none_or(|own| newest.keys().any(|history| history.lineage == own.lineage));
+    newest.into_values().min().filter(|_| sees_own).unwrap_or(0)
+}
+
 fn next_step(status: &Status) -> Option<Step> {
     let (members, facts) = (status.cluster.members().borrow().clone(), status.cluster.facts().borrow().clone());
-    let written = members.live_peers().map(|member| published(&facts, member.run.node).writes).max().unwrap_or(0);
+    let history = |node| Some(decode_replicas(facts.get(node, &replicas_key(STORE))?.clone()).ok()?.first()?.range);
+    let peers = members.live_peers().map(|member| member.run.node);
+    let peers = peers.filter_map(|node| Some((history(node)?, published(&facts, node).writes)));
+    let written = written_by_all(history(members.me), peers);
     let (readers, are_all_known) = readers(status, &members, &facts);
     let others = if are_all_known { readers.into_values().collect() } else { vec![LogFormats::default()] };
     next(own(status.host.log_format()), &others, written)
@@ -293,6 +318,16 @@ mod tests {
         assert_eq!(next(late, &[writer, LogFormats::default()], 2), Some(Step::Write(2)));
         // This release can't read format 3, so nodes that write it give this node no replica.
         assert_eq!(next(LogFormats { writes: 2, ..late }, &[LogFormats { reads: 3, sealed: 3, writes: 3 }], 3), None);
+    }
+
+    #[test]
+    fn a_switch_in_another_cluster_or_after_a_recovery_is_not_followed() {
+        let range = |lineage, epoch| RangeId { id: 0, lineage, epoch };
+        assert_eq!(written_by_all(None, [(range(1, 1), 4), (range(1, 1), 5)]), 5);
+        assert_eq!(written_by_all(None, [(range(1, 1), 4), (range(2, 1), 5)]), 4);
+        assert_eq!(written_by_all(None, [(range(1, 1), 4), (range(1, 2), 5)]), 4);
+        assert_eq!(written_by_all(Some(range(1, 1)), [(range(2, 1), 5)]), 0);
+        assert_eq!(written_by_all(Some(range(1, 1)), [(range(1, 2), 5)]), 5);
     }
 
     #[tokio::test(start_paused = true)]

@@ -60,7 +60,7 @@ impl Membership {
         clock: Arc<dyn Clock>,
         stop: &CancellationToken,
     ) -> Result<Arc<Self>, JoinError> {
-        log_format::publish(gossip, host);
+        log_format::connect(gossip, host);
         super::lineage::publish_at_start(gossip, host);
         let balancer_changes = Arc::new(BalancerChanges::open(&config.data_dir, gossip.clone()));
         let balancers = super::STORES.into_iter().zip(config.state_store.stores()).map(|(store, (key, config))| {

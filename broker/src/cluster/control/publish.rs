@@ -1,7 +1,7 @@
 //! Shares the state of a store's replicas on this node by gossip, and reports ranges that this node begins to lead.
 
 use super::Control;
-use crate::cluster::facts;
+use crate::cluster::{facts, log_format};
 use base_kv_api::RangeId;
 use base_kv_api::balance::Role;
 use bytes::Bytes;
@@ -46,6 +46,8 @@ impl Control {
     fn publish(&self, published: &mut Published) {
         // In this order, no replica is reported with a later term than its own.
         let (term, replicas) = (self.host.term(), self.host.replicas(self.store));
+        // Nor with a newer format, which this node may have written in another history.
+        log_format::publish(&self.cluster, &self.host);
         let facts = [
             (facts::replicas_key(self.store), facts::in_term(term, facts::encode_replicas(&replicas))),
             (facts::working_key(self.store), facts::encode_working(&replicas)),
