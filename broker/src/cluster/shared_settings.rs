@@ -9,7 +9,7 @@
 //! bans into the cluster.
 
 use super::lineage::{Lineages, Owner, Peer, Stamp};
-use base_cluster::{Cluster, MemberState};
+use base_cluster::{Cluster, Facts, MemberState};
 use base_types::NodeId;
 use bytes::Bytes;
 use serde_json::{Map, Value, json};
@@ -215,23 +215,11 @@ impl SharedSettings {
         // Settings of the other nodes, and the lineages of all nodes, at the last look.
         let mut seen: Option<(Vec<(NodeId, Bytes)>, Lineages)> = None;
         loop {
-            let shared = {
-                let facts = facts.borrow_and_update();
-                let others = facts.iter().filter(|node| node.run().node != self.me);
-                others.filter_map(|node| Some((node.run().node, node.get(self.name)?.clone()))).collect::<Vec<_>>()
-            };
+            let shared = self.shared_by_others(&facts.borrow_and_update());
             let now = (shared, Lineages::of(cluster));
             // Other values change several times a second, and decoding thousands of bans takes milliseconds.
             if seen.as_ref() != Some(&now) {
-                let others = now.0.iter().filter_map(|(node, bytes)| Some((*node, decode(bytes)?))).collect();
-                if let Err(error) = self.adopt(others, &now.1).await {
-                    warn!(
-                        %error,
-                        "this node can't store changed {}, so it has the old ones if it restarts without other nodes; \
-                         check the disk",
-                        self.name
-                    );
-                }
+                self.adopt_shared(&now.0, &now.1).await;
                 seen = Some(now);
             }
             tokio::select! {
@@ -240,6 +228,30 @@ impl SharedSettings {
                 changed = joined.changed() => if changed.is_err() { return },
                 changed = members.changed() => if changed.is_err() { return },
             }
+        }
+    }
+
+    /// Adopts the newer settings that gossip has brought so far.
+    pub(crate) async fn catch_up(&self) {
+        let Some(cluster) = &self.cluster else { return };
+        let shared = self.shared_by_others(&cluster.facts().borrow());
+        self.adopt_shared(&shared, &Lineages::of(cluster)).await;
+    }
+
+    fn shared_by_others(&self, facts: &Facts) -> Vec<(NodeId, Bytes)> {
+        let others = facts.iter().filter(|node| node.run().node != self.me);
+        others.filter_map(|node| Some((node.run().node, node.get(self.name)?.clone()))).collect()
+    }
+
+    async fn adopt_shared(&self, shared: &[(NodeId, Bytes)], lineages: &Lineages) {
+        let others = shared.iter().filter_map(|(node, bytes)| Some((*node, decode(bytes)?))).collect();
+        if let Err(error) = self.adopt(others, lineages).await {
+            warn!(
+                %error,
+                "this node can't store changed {}, so it has the old ones if it restarts without other nodes; check \
+                 the disk",
+                self.name
+            );
         }
     }
 

@@ -104,6 +104,13 @@ impl Gossiped {
         join(join(settings, Arc::clone(&self.users).run(stop.clone())), stop.run_until_cancelled(show)).await;
     }
 
+    /// Waits, while [`Self::run`] runs, until the view has the rows of the other nodes.
+    pub(super) async fn catch_up(&self) {
+        self.users.wait_until_current().await;
+        join_all(self.settings.iter().map(|(_, settings)| settings.catch_up())).await;
+        self.show_changes();
+    }
+
     /// Passes all changes so far to the view.
     pub(super) fn show_changes(&self) {
         let mut rows = Vec::new();

@@ -88,15 +88,20 @@ impl Metadata {
         loop {
             if let Some(gossiped) = self.migration.gossiped() {
                 let stop = CancellationToken::new();
+                // After an earlier import, the files are archived, and only other nodes have the rows.
+                let refilled = stop.run_until_cancelled(async {
+                    gossiped.catch_up().await;
+                    self.view().resume_interim();
+                });
                 let imported = async {
                     self.bring_about_import(&gossiped).await;
                     stop.cancel();
                 };
-                tokio::join!(gossiped.run(&stop), imported);
+                tokio::join!(gossiped.run(&stop), refilled, imported);
                 self.retire(gossiped).await;
             }
             // The node may join another cluster, and a recovery may lose the import.
-            while self.view().read_committed(|_| Ok(())).is_err() || self.view().head().is_some() {
+            while !self.view().lacks_tables() {
                 sleep(IDLE_POLL_INTERVAL).await;
             }
             self.migration.set(Some(Gossiped::open(&self.migration.parts)));

@@ -58,6 +58,8 @@ struct Layers {
     /// Latest position of a replica that was known to be up to date.
     trusted: Option<Position>,
     interim: Writes,
+    /// Whether the interim rows were cleared, and must not come into force even if the replica loses the import.
+    is_interim_retired: bool,
     pending: Writes,
 }
 
@@ -328,10 +330,24 @@ impl View {
         with(Tables(&Layer::new(&Empty, &self.layers.read_recursive().interim)))
     }
 
-    /// Deletes all interim rows.
+    /// Deletes all interim rows. A replica without tables is then [`Unavailable`] until [`Self::resume_interim`].
     pub fn clear_interim(&self) {
-        self.layers.write().interim = Writes::default();
+        let mut layers = self.layers.write();
+        (layers.interim, layers.is_interim_retired) = (Writes::default(), true);
         self.feed.send(Touched::All);
+    }
+
+    /// Declares that the interim rows are complete again.
+    pub fn resume_interim(&self) {
+        self.layers.write().is_interim_retired = false;
+        self.feed.send(Touched::All);
+    }
+
+    /// Returns whether the replica is up to date, and has no tables.
+    #[must_use]
+    pub fn lacks_tables(&self) -> bool {
+        let trusted = self.layers.read_recursive().trusted.filter(|trusted| trusted.changes == 0);
+        trusted.is_some() && trusted == self.read_replica(|keys| self.position(keys)).ok()
     }
 
     pub(crate) fn lineage(&self) -> Option<u64> {
@@ -366,6 +382,7 @@ impl View {
         let trusted = layers.trusted.ok_or(Unavailable::Behind)?;
         let found = self.read_replica(|keys| match self.position(keys)? {
             Position { lineage, changes } if lineage != trusted.lineage || changes < trusted.changes => Ok(None),
+            Position { changes: 0, .. } if layers.is_interim_retired => Ok(None),
             Position { changes: 0, .. } => with(&Layer::new(&Empty, &layers.interim)).map(Some),
             Position { .. } => with(keys).map(Some),
         });

@@ -375,6 +375,22 @@ async fn a_replica_that_replays_history_lifts_no_ban_and_revives_no_token() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_replica_that_has_lost_the_import_lifts_no_ban_while_the_interim_rows_are_missing() {
+    let (cluster, thief) = (Cluster::start().await, key(Table::Bans, "thief"));
+    cluster.change(0, ban(&thief, None)).await;
+    let (store, view) = (&cluster.stores[0], cluster.stores[0].view());
+    view.clear_interim();
+    assert!(!view.lacks_tables());
+    cluster.faults(0).keys = Some(MemSpace::default());
+    assert!(!store.catch_up().await);
+    assert!(view.lacks_tables() && view.cached_row(&thief).is_some());
+    view.set_interim(&[(thief.clone(), Some(row("gossiped")))]);
+    view.resume_interim();
+    assert!(store.catch_up().await);
+    assert_eq!(view.cached_row(&thief), Some(row("gossiped")));
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_node_that_joins_another_cluster_brings_no_rows_and_no_pending_changes() {
     let (cluster, [trial, pending]) = (Cluster::start().await, ["trial", "pending"].map(|it| key(Table::Tokens, it)));
     let (store, other_cluster) = (&cluster.stores[2], cluster.group.space(2));
