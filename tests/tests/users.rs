@@ -27,7 +27,7 @@ fn user(cluster: &Cluster<'_>, node: usize, arguments: &[&str]) -> io::Result<St
 /// Adds a user with a random password, and returns the password.
 fn add(cluster: &Cluster<'_>, node: usize, arguments: &[&str]) -> io::Result<String> {
     let printed = user(cluster, node, &[&["add", "--generate"], arguments].concat())?;
-    let password = printed.trim().rsplit(' ').next();
+    let password = printed.lines().find(|line| line.starts_with("added")).and_then(|line| line.rsplit(' ').next());
     password.map(str::to_owned).ok_or_else(|| io::Error::other(printed))
 }
 
