@@ -108,6 +108,7 @@ pub(super) static CLUSTER: Kind = Kind {
         ("link", &["fast", "slow", "gossip-cut", "stale-node", "old-node"]),
         ("http", &["no", "yes"]),
         ("jwt", &["no", "yes"]),
+        ("midway", &["nothing", "used-node", "undone-recovery"]),
         PLANT,
     ],
     effect: Effect::Start,

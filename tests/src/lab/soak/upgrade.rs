@@ -1,16 +1,22 @@
 //! Upgrades the nodes from an older release, while operators change access and nodes are killed.
 
 use super::access::{self, SPREADS};
+use super::disasters::recover_cut_off;
 use super::faults::FaultKind;
 use super::pending::happens;
+use super::setup;
 use super::site::{Site, TIMEOUT};
 use super::steps::StepList;
+use super::streams::until_replicated;
 use super::tenants::request;
+use crate::Client;
 use crate::lab::findings::Breach;
+use crate::wire::{Connect, Level};
 use serde_json::Value;
-use std::io;
 use std::path::Path;
+use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
+use std::{fs, io, thread};
 
 /// Number of the first step of an upgrade. Steps name their objects by their number, and no list is that long.
 const FIRST_STEP: usize = 1_000;
@@ -29,6 +35,9 @@ pub(super) fn play(site: &mut Site<'_>, old: &Path, new: &Path) -> io::Result<()
     let link = if site.setup.is("balancers", "default") { site.setup.get("link") } else { "" };
     for (node, program) in rollback.into_iter().chain(nodes.iter().map(|node| (*node, new))) {
         let is_last = nodes.last() == Some(&node);
+        if node == nodes[1] {
+            play_midway(site, nodes[0], node)?;
+        }
         if is_last && link == "stale-node" {
             revoke_beside_stale_node(site, &mut number, nodes[0], nodes[1])?;
         }
@@ -56,6 +65,104 @@ pub(super) fn play(site: &mut Site<'_>, old: &Path, new: &Path) -> io::Result<()
         crash(site, leader)?;
     }
     if link == "old-node" { join_old_node(site, old, new) } else { Ok(()) }
+}
+
+/// Plays the option `midway` while only one node is upgraded. A node that has switched to the new log format by itself
+/// must not bring it into the cluster, because the older release skips such entries (P9).
+fn play_midway(site: &mut Site<'_>, upgraded: usize, old: usize) -> io::Result<()> {
+    // A declared stream may give the spare node data, or raise an alarm.
+    if site.setup.is("midway", "nothing")
+        || !site.setup.is("balancers", "default")
+        || !site.setup.is("stream", "created")
+    {
+        return Ok(());
+    }
+    let format = written_format(site, old)?;
+    if site.setup.is("midway", "used-node") {
+        join_used_node(site, format)?;
+    } else {
+        undo_recovery(site, upgraded, format)?;
+    }
+    site.load.direct_to(&site.members);
+    site.load.break_connections();
+    site.pass(NOTICED)?;
+    for node in site.members.clone() {
+        let (host, writes) = (node + 1, written_format(site, node)?);
+        if writes > format {
+            site.load
+                .report(Breach::Lost, format!("host {host} writes log format {writes} beside nodes with {format}"));
+        }
+        if fs::read_to_string(site.cluster.log(node))?.contains("skipped a Raft log entry") {
+            site.load.report(Breach::Lost, format!("host {host} has skipped a Raft log entry"));
+        }
+    }
+    site.until_served("all nodes are ready")?;
+    access::check(site)
+}
+
+/// Returns the log format that a node writes, from the second line of its `FORMAT` file.
+fn written_format(site: &Site<'_>, node: usize) -> io::Result<u32> {
+    let text = fs::read_to_string(site.cluster.data(node).join("FORMAT"))?;
+    let format = text.lines().nth(1).and_then(|line| line.strip_prefix("writes ")?.parse().ok());
+    format.ok_or_else(|| io::Error::other(format!("the FORMAT file of host {} says {text:?}", node + 1)))
+}
+
+/// Gives a node that is alone the time to switch to a newer log format than `format`.
+fn let_switch(site: &mut Site<'_>, node: usize, format: u32) -> io::Result<()> {
+    let has_switched = happens(site, NOTICED, |site| Ok(written_format(site, node)? > format))?;
+    site.note(format!("  host {} writes a newer log format: {has_switched}", node + 1));
+    Ok(())
+}
+
+/// Runs the new program without seeds on a spare host, as installing the package does, and then makes it a member.
+fn join_used_node(site: &mut Site<'_>, format: u32) -> io::Result<()> {
+    let host = site.unused_hosts()[0];
+    site.note(format!("  host {} runs by itself", host + 1));
+    site.cluster.change_arguments(setup::arguments(&site.arguments, &site.names[host], site.regions[host]));
+    site.cluster.launch_with_seeds(host, &[])?;
+    site.until(TIMEOUT, |site| Ok(site.cluster.unready(host)))?;
+    let_switch(site, host, format)?;
+    site.stop(&[host])?;
+    site.launch(host)?;
+    // Until the node has joined, it is a cluster of its own, which the clients must not use.
+    site.pass(NOTICED)?;
+    site.members.push(host);
+    site.until_ready()?;
+    site.until_healthy()
+}
+
+/// Recovers a cut-off node, which then imports the users. It must keep enforcing a ban while both are undone (P14).
+fn undo_recovery(site: &mut Site<'_>, node: usize, format: u32) -> io::Result<()> {
+    const BANNED: &str = "banned-midway";
+    site.insist(&["ban", "add", "client", BANNED])?;
+    access::record_ban(site, BANNED, Some(true));
+    access::check(site)?;
+    until_replicated(site)?;
+    let (mqtt, (stop, stopped)) = (site.cluster.mqtt(node), mpsc::sync_channel::<()>(0));
+    let probe = site.cut_off(node, true, |site, node| {
+        recover_cut_off(site, node, &["--force"])?;
+        let_switch(site, node, format)?;
+        // Only a finished import clears the node's old copy of the bans.
+        let has_imported =
+            happens(site, NOTICED, |site| Ok(site.cluster.data(node).join("archived-settings").is_dir()))?;
+        site.note(format!("  host {} has imported the users: {has_imported}", node + 1));
+        Ok(thread::spawn(move || {
+            while stopped.recv_timeout(Duration::from_millis(10)) == Err(RecvTimeoutError::Timeout) {
+                if matches!(Client::refused(mqtt, &Connect::clean(Level::V5, BANNED)), Ok(0)) {
+                    return true;
+                }
+            }
+            false
+        }))
+    })?;
+    site.pass(NOTICED)?;
+    site.until_ready()?;
+    site.until_healthy()?;
+    drop(stop);
+    if site.beside_clients(TIMEOUT, move || probe.join())?.map_err(|_| io::Error::other("a probe has panicked"))? {
+        site.load.report(Breach::Access, "a node admits a banned client while its recovery is undone".to_owned());
+    }
+    Ok(())
 }
 
 /// Lets an empty node of the older release join after the import, and removes it again. It would accept removed API
