@@ -30,7 +30,7 @@ mod subscriptions;
 mod tenants;
 mod users;
 
-use crate::cluster::{Membership, Status, wait_for_log_format};
+use crate::cluster::{Membership, Status, is_of_other_cluster, wait_for_log_format};
 use crate::metadata::{Metadata, losses};
 use crate::services::editor::Editor;
 use crate::services::errors::refused;
@@ -442,12 +442,27 @@ impl management::Cluster for Nodes {
 /// Answers the requests of operators that other nodes pass on.
 struct Answering(Arc<Nodes>);
 
+impl Answering {
+    /// Refuses a node of another cluster, because it has checked the request against that cluster's API tokens. The
+    /// status, the alarms and the merge of two clusters send no questions to other nodes.
+    fn check_cluster(&self, sender: NodeRun) -> Result<(), AskError> {
+        let Nodes { membership, host, .. } = &*self.0;
+        if membership.as_ref().is_some_and(|membership| is_of_other_cluster(&membership.cluster, host, sender)) {
+            // `Refused` would count as this node's veto, for example against draining the sender.
+            let why = "the node belongs to another cluster; send the request to that cluster, or merge the two";
+            return Err(AskError::Failed(why.to_owned()));
+        }
+        Ok(())
+    }
+}
+
 impl Handler for Answering {
-    fn handle(&self, _: NodeRun, body: Bytes, reply: Reply) {
+    fn handle(&self, sender: NodeRun, body: Bytes, reply: Reply) {
         // A node with a later release may pass on a request that is unknown here. Dropping `reply` refuses the call.
         let Some(question) = Question::from_bytes(&body) else { return };
         let nodes = Arc::clone(&self.0);
-        let checked = check_sender(&body, nodes.host.log_format().writes() >= metadata_store::LOG_FORMAT);
+        let has_switched = nodes.host.log_format().writes() >= metadata_store::LOG_FORMAT;
+        let checked = self.check_cluster(sender).and_then(|()| check_sender(&body, has_switched));
         isolated("operator request").spawn(async move {
             let answer = Answer::from(match checked {
                 Ok(()) => nodes.answer(question).await,

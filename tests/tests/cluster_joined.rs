@@ -275,6 +275,10 @@ fn two_clusters_with_data_wait_for_an_operator_who_archives_one_and_imports_it()
         Ok(HALVES[1 - goes].iter().all(|node| cluster.get(*node, "/ready").is_ok_and(|(code, _)| code == 200)))
     })?;
     publish(cluster.mqtt(HALVES[1 - goes][1]), "state/meanwhile", "kept", true)?;
+    wait_until("one cluster can't list the clients of the other", LIMIT, || {
+        let (_, listed) = cluster.ask(HALVES[1 - goes][0], "GET /api/v1/clients", "")?;
+        Ok(listed.contains("belongs to another cluster") && !listed.contains(&format!("of-{goes}")))
+    })?;
     let [asked, other] = HALVES[goes];
     archive(&cluster, asked, &["create", "--yes"])?;
     cluster.wait_whole(LIMIT)?;

@@ -11,7 +11,7 @@ use super::shared_settings::{millis, now_millis};
 use super::{STORES, facts};
 use base_cluster::{Cluster, Joined};
 use base_kv::Host;
-use base_types::NodeId;
+use base_types::{NodeId, NodeRun};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -54,6 +54,15 @@ pub(crate) fn peers_of_lineage(cluster: &Cluster, lineage: Option<u64>) -> Vec<N
     let replicas = |node| facts.get(node, &facts::replicas_key(STORE)).cloned();
     let live = members.live_peers().map(|member| member.run.node);
     live.filter(|node| replicas(*node).is_none_or(|replicas| facts::decode_lineage(replicas) == lineage)).collect()
+}
+
+/// Returns whether gossip reports that `other` has a replica of another lineage than this node. Returns `false` if
+/// either has no replica, or if this run of `other` has not reported its replicas yet.
+pub(crate) fn is_of_other_cluster(cluster: &Cluster, host: &Host, other: NodeRun) -> bool {
+    let (facts, key) = (cluster.facts().borrow().clone(), facts::replicas_key(STORE));
+    let reported = facts.iter().find(|node| node.run() == other).and_then(|node| node.get(&key).cloned());
+    let Some(theirs) = reported.and_then(facts::decode_lineage) else { return false };
+    host.replicas(STORE).first().is_some_and(|mine| mine.range.lineage != theirs)
 }
 
 /// Lineages of the replicas on all nodes.
