@@ -6,9 +6,10 @@
 //!
 //! Releases up to 0.3.0 know only origins: they adopt the earliest one that they see, and delete their own settings.
 //! So a node never creates an origin, and hides its settings from these releases unless they run in its own cluster.
+//! Once it has switched to the tables, it takes no settings from them, because they accept removed API tokens.
 
 use super::shared_settings::{millis, now_millis};
-use super::{STORES, facts};
+use super::{STORES, facts, log_format};
 use base_cluster::{Cluster, Joined};
 use base_kv::Host;
 use base_types::{NodeId, NodeRun};
@@ -39,6 +40,8 @@ pub(super) struct Peer {
     /// For a release that knows no lineages, it has the lineage of the node's replica.
     stamp: Stamp,
     knows_lineages: bool,
+    /// It runs a release that knows no lineages, and this node has switched to the tables.
+    is_outdated: bool,
 }
 
 /// Records the lineage with which this node has started. Call it before the node can get a new replica.
@@ -74,6 +77,8 @@ pub(super) struct Lineages {
     /// The lineages that other live nodes have.
     live: BTreeSet<u64>,
     has_joined: bool,
+    /// This node writes the format of the Raft log that has the tables.
+    has_switched: bool,
     /// Time at which this process began to look for other nodes, in milliseconds since 1970.
     started: u64,
 }
@@ -89,7 +94,8 @@ impl Lineages {
         let others: BTreeMap<NodeId, u64> = others.collect();
         let live = members.live_peers().filter_map(|member| others.get(&member.run.node).copied()).collect();
         let has_joined = !matches!(*cluster.joined().borrow(), Joined::Looking { .. });
-        Self { at_start, own, others, live, has_joined, started: millis(cluster.started()) }
+        let has_switched = log_format::published(&facts, me).writes >= metadata_store::LOG_FORMAT;
+        Self { at_start, own, others, live, has_joined, has_switched, started: millis(cluster.started()) }
     }
 
     #[cfg(test)]
@@ -100,7 +106,7 @@ impl Lineages {
     /// Describes a node that shares settings with this stamp.
     pub(super) fn peer(&self, node: NodeId, stamp: Stamp, knows_lineages: bool) -> Peer {
         let lineage = if knows_lineages { stamp.lineage } else { self.others.get(&node).copied() };
-        Peer { stamp: Stamp { lineage, ..stamp }, knows_lineages }
+        Peer { stamp: Stamp { lineage, ..stamp }, knows_lineages, is_outdated: self.has_switched && !knows_lineages }
     }
 
     /// Returns the lineage of this node, which was `before` so far. A node without a replica takes that of the live
@@ -172,10 +178,11 @@ impl Owner {
         gives_up
     }
 
-    /// Returns whether the settings of `peer` belong to the same cluster.
+    /// Returns whether the settings of `peer` belong to the same cluster, and this node may adopt them.
     pub(super) fn shares_with(&self, peer: &Peer) -> bool {
         let (mine, theirs) = (self.stamp, peer.stamp);
         match theirs.lineage {
+            _ if peer.is_outdated => false,
             Some(_) => theirs.lineage == mine.lineage && (peer.knows_lineages || theirs.origin == mine.origin),
             None => !peer.knows_lineages && theirs.origin.is_some() && theirs.origin == mine.origin,
         }
@@ -251,7 +258,7 @@ mod tests {
     }
 
     fn peer(lineage: Option<u64>, origin: Option<u64>) -> Peer {
-        Peer { stamp: stamp(lineage, origin), knows_lineages: true }
+        Peer { stamp: stamp(lineage, origin), knows_lineages: true, is_outdated: false }
     }
 
     fn earlier_release(lineage: Option<u64>, origin: Option<u64>) -> Peer {
@@ -262,7 +269,7 @@ mod tests {
     fn lineages(own: Option<u64>, live: &[u64]) -> Lineages {
         let others = (1..).map(NodeId).zip(live.iter().copied()).collect();
         let live = live.iter().copied().collect();
-        Lineages { at_start: own, own, others, live, has_joined: true, started: STARTED }
+        Lineages { at_start: own, own, others, live, has_joined: true, has_switched: false, started: STARTED }
     }
 
     #[test]
@@ -290,6 +297,19 @@ mod tests {
         let trial = earlier_release(Some(REAL), Some(5));
         assert!(!owner.follow(&lineages(Some(REAL), &[REAL]), &[member, trial], || true));
         assert!(owner.shares_with(&member) && !owner.shares_with(&trial));
+    }
+
+    #[test]
+    fn a_node_takes_settings_from_an_earlier_release_only_until_the_switch() {
+        let own = stamp(Some(REAL), Some(500));
+        let owner = Owner::new(own, true);
+        let adopted = |has_switched| {
+            let lineages = Lineages { has_switched, ..lineages(Some(REAL), &[REAL]) };
+            // Only the first node has a replica.
+            let peers = [(1, false), (2, false), (2, true)];
+            peers.map(|(node, is_upgraded)| owner.shares_with(&lineages.peer(NodeId(node), own, is_upgraded)))
+        };
+        assert_eq!([adopted(false), adopted(true)], [[true, true, true], [false, false, true]]);
     }
 
     #[test]
