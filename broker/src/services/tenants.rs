@@ -82,10 +82,15 @@ pub(crate) fn is_disabled(draft: &mut Draft<'_>, tenant: &TenantId) -> bool {
 }
 
 /// Refuses to create a tenant that is disabled, even if that is committed while the change runs. The name of a deleted
-/// tenant is free once its users are gone.
-fn refuse_if_disabled(draft: &mut Draft<'_>, tenant: &TenantId) -> Result<(), AskError> {
+/// tenant is free once its users are gone. `in_file` has the tenant's own values in the configuration file.
+fn refuse_if_disabled(draft: &mut Draft<'_>, tenant: &TenantId, in_file: Option<&Overrides>) -> Result<(), AskError> {
+    let in_file = in_file.into_iter().flatten().rfind(|(name, _)| setting_name(name) == ENABLED);
+    let is_disabled = match draft.get(&key(tenant, ENABLED)) {
+        Some(row) => disables(&row.value),
+        None => in_file.is_some_and(|(_, value)| disables(&json!(value).to_string())),
+    };
     let is_deleted = draft.get(&deletion_of(tenant)).is_some_and(|row| row.value == DELETED);
-    if !is_disabled(draft, tenant) || is_deleted && draft.peek_all(Table::Users, tenant).is_empty() {
+    if !is_disabled || is_deleted && draft.peek_all(Table::Users, tenant).is_empty() {
         return Ok(());
     }
     Err(AskError::conflict(format!("the tenant {:?} already exists, and is disabled", tenant.as_str())))
@@ -235,7 +240,8 @@ impl TenantSettings {
         let what = format!("set {} for the tenant {:?}", names.join(", "), tenant.as_str());
         let changed = editor.edit(&what, |draft| {
             if is_new {
-                refuse_if_disabled(draft, tenant)?;
+                let in_file = self.in_file.lock().get(tenant).cloned();
+                refuse_if_disabled(draft, tenant, in_file.as_ref())?;
             }
             self.plan(draft, tenant, &changes)
         });
@@ -407,7 +413,7 @@ mod tests {
 
         let (acme, editor) = (TenantId::new("acme").unwrap(), Editor::committing(&leader, None));
         let create = |draft: &mut Draft<'_>| -> Result<(), AskError> {
-            refuse_if_disabled(draft, &acme)?;
+            refuse_if_disabled(draft, &acme, None)?;
             draft.put(key(&acme, ENABLED), json!("true").to_string(), None);
             Ok(())
         };
@@ -432,6 +438,29 @@ mod tests {
         assert!(editor.edit("create", create).await.is_err(), "the tenant still has a user");
         editor.edit("delete", |draft| finish_deletion(draft, &acme)).await.unwrap();
         editor.edit("create", create).await.unwrap();
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn creating_a_tenant_is_refused_while_the_configuration_file_disables_it() {
+        let (clock, directory) = (Arc::new(ManualClock::new(WallMs(1_000_000))), tempfile::tempdir().unwrap());
+        let (coproc, feed) = MetadataCoproc::new(NoRoutes);
+        let group = MemGroup::new([coproc], clock.clone()).unwrap();
+        let store = Store::open(Arc::new(group.on(0)), feed, NodeId(1), clock, directory.path());
+        store.import().await.unwrap();
+
+        let (acme, editor) = (TenantId::new("acme").unwrap(), Editor::committing(&store, None));
+        for (value, is_set, is_refused) in [("false", false, true), ("true", false, false), ("false", true, false)] {
+            let in_file = Overrides::from([(ENABLED.to_owned(), value.to_owned())]);
+            if is_set {
+                let enabled = editor.edit("enable", |draft| {
+                    draft.put(key(&acme, ENABLED), json!("true").to_string(), None);
+                    Ok(())
+                });
+                enabled.await.unwrap();
+            }
+            let created = editor.edit("create", |draft| refuse_if_disabled(draft, &acme, Some(&in_file))).await;
+            assert_eq!(created.is_err(), is_refused, "{value} {is_set}");
+        }
     }
 
     #[test]
