@@ -47,7 +47,7 @@ fn in_page(page: &str, tenant: &str) -> String {
     let mut page = page.to_owned();
     for attribute in [" href=\"", " action=\""] {
         page = replace_between(&page, attribute, '"', |address| {
-            match address.starts_with(['/', '?']) && !address.ends_with(".css") {
+            match address.starts_with(['/', '?']) && address != "/ui/style.css" {
                 true => format!("{}\"", with_tenant(address, "&amp;", tenant)),
                 false => format!("{address}\""),
             }
@@ -84,6 +84,8 @@ mod tests {
             (r#"<a href="/ui/c?id=1#top">"#, r#"<a href="/ui/c?id=1&amp;tenant=a%22b#top">"#),
             (r#"<a href="/ui/c?a=1&#38;b=2">"#, r#"<a href="/ui/c?a=1&#38;b=2&amp;tenant=a%22b">"#),
             (r#"<a href="/ui/c?id=1&amp;tenant=x">"#, r#"<a href="/ui/c?id=1&amp;tenant=x">"#),
+            (r#"<a href="/ui/user?name=a.css">"#, r#"<a href="/ui/user?name=a.css&amp;tenant=a%22b">"#),
+            (r#"<link href="/ui/style.css">"#, r#"<link href="/ui/style.css">"#),
             (r##"<a href="#main"><a href="">"##, r##"<a href="#main"><a href="">"##),
             (
                 r#"<form method="get" action="/ui/c">"#,
