@@ -1,6 +1,6 @@
 //! Dashboard page with the ACL rules of the cluster, and a check of one action against all rules.
 
-use super::forms::{Api, Fields, Next};
+use super::forms::{Api, Fields, Next, refuse_if_outdated};
 use super::{Failure, Frame, Visitor, show as page};
 use crate::model::{AclDecision, AclSource, ClusterAcl};
 use crate::words::filters;
@@ -29,6 +29,8 @@ const CHECKED: [(&str, &str); 8] = [
 struct AclPage {
     frame: Frame,
     acl: ClusterAcl,
+    /// See [`refuse_if_outdated`].
+    was: String,
     /// Text of this node's ACL file, or the reason why it can't be read.
     file: Result<Option<String>, Problem>,
     listeners: Vec<String>,
@@ -69,11 +71,16 @@ pub(super) async fn show(
     let listeners = management.ask_here(ask::Setup).await?.listeners.into_iter();
     let listeners = listeners.filter(|listener| listener.has_own_access).map(|listener| listener.name).collect();
     let (acl, file) = (management.ask_here(ask::Acl).await?, management.ask_here(ask::Rules).await);
-    Ok(page(&AclPage { frame, acl, file, listeners, check, decision }))
+    let was = json!(acl.rules).to_string();
+    Ok(page(&AclPage { frame, acl, was, file, listeners, check, decision }))
 }
 
 pub(super) async fn act(api: Api, fields: Fields) -> Result<Next, Problem> {
     let api = api.for_all_tenants();
+    if let Some(was) = fields.given("was") {
+        let acl: ClusterAcl = api.get(&["acl"], &[]).await?;
+        refuse_if_outdated(was, &json!(acl.rules))?;
+    }
     let reply = match fields.action() {
         // Browsers end the lines of a text area with CRLF.
         "save" => api.put(&["acl"], json!({ "rules": fields.get("rules").replace("\r\n", "\n") })).await?,

@@ -213,6 +213,16 @@ impl Fields {
     }
 }
 
+/// Refuses a form that would undo another operator's change. `was` has the rules that its page showed, as JSON.
+pub(super) fn refuse_if_outdated(was: &str, rules: &Value) -> Result<(), Problem> {
+    if serde_json::from_str::<Value>(was).is_ok_and(|was| was == *rules) {
+        return Ok(());
+    }
+    let why = "nothing was saved, because the rules have changed since you opened this page; open it in a new tab, and \
+               repeat your change there";
+    Err(Problem::Conflict(why.to_owned()))
+}
+
 /// Result of a form that was not refused.
 pub(super) enum Next {
     /// The browser opens this address.

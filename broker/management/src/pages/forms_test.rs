@@ -1,13 +1,15 @@
 //! Tests that each form of the dashboard needs the same role and tenant as its route in the HTTP API.
 
 use super::forms::exact;
-use crate::model::{DeletedTenant, Health, NewToken, Stream, Tenant, UnreadMessages};
+use crate::model::{DeletedTenant, Health, NewToken, NodeSetup, Stream, Tenant, UnreadMessages};
 use crate::{AskError, Cluster, Management, NodeName, Question, router};
 use async_trait::async_trait;
 use axum::Router;
 use axum::body::{Body, to_bytes};
 use axum::extract::ConnectInfo;
+use axum::http::request::Builder;
 use axum::http::{Request, StatusCode};
+use axum::response::Response;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use std::net::SocketAddr;
@@ -39,6 +41,12 @@ impl Cluster for Recorder {
             | Question::Tokens
             | Question::Users { .. }
             | Question::SomeUsers { .. } => return Ok(json!([])),
+            Question::Setup => return Ok(json!(NodeSetup::default())),
+            Question::Rules => return Ok(Value::Null),
+            Question::Acl => return Ok(json!({ "rules": "deny\r\nall\n" })),
+            Question::User { name } => {
+                return Ok(json!({ "name": name, "isInCluster": true, "isInFile": false, "acl": { "pub": ["a"] } }));
+            }
             Question::Streams => return Ok(json!([])),
             Question::Stream { .. } => return Ok(json!(Stream::default())),
             Question::Unread(_) => {
@@ -110,6 +118,19 @@ impl Dashboard {
         let status = response.status();
         let page = String::from_utf8(to_bytes(response.into_body(), 1 << 20).await.unwrap().into()).unwrap();
         (status, page, std::mem::take(&mut *self.1.0.lock()).into())
+    }
+
+    /// Sends a request as an administrator.
+    async fn send(&self, request: Builder, form: &'static str) -> Response {
+        let peer: SocketAddr = "192.0.2.1:5000".parse().unwrap();
+        let request = request.header("host", "hermod.example").header("origin", OWN);
+        let request = request.header("cookie", "hermod-login=administer").extension(ConnectInfo(peer));
+        self.0.clone().oneshot(request.body(Body::from(form)).unwrap()).await.unwrap()
+    }
+
+    async fn open(&self, path: &str) -> String {
+        let response = self.send(Request::get(path), "").await;
+        String::from_utf8(to_bytes(response.into_body(), 1 << 20).await.unwrap().into()).unwrap()
     }
 }
 
@@ -296,5 +317,30 @@ async fn a_refused_form_keeps_the_input_as_text_and_says_why() {
         assert_eq!(status, StatusCode::BAD_REQUEST, "{page}");
         assert_eq!(shown.matches("&#34;&#62;&#60;/textarea&#62;&#60;i&#62;invalid").count(), fields, "{shown}");
         assert!(shown.contains("autofocus>&#60;i&#62;wrong") && !shown.contains("<i>"), "{shown}");
+    }
+}
+
+/// Returns what a browser submits for the hidden field `was` of a page.
+fn was_in(page: &str) -> String {
+    let (_, rest) = page.split_once(r#"name="was" value=""#).unwrap();
+    let value = rest.split('"').next().unwrap().replace("&#34;", "\"");
+    form_urlencoded::Serializer::new(String::new()).append_pair("was", &value).finish()
+}
+
+#[tokio::test]
+async fn rules_that_have_changed_since_the_page_was_opened_are_not_replaced() {
+    let dashboard = Dashboard::new();
+    for (path, form) in
+        [("/ui/acl", "do=save&rules=my-text"), ("/ui/user?name=ann", "do=rules&name=ann&rules=topics&publish=my-text")]
+    {
+        // The page was opened while there were no rules.
+        let (status, shown, changes) = dashboard.submit("administer", OWN, path, &format!("{form}&was=null")).await;
+        assert_eq!((status, changes), (StatusCode::CONFLICT, json!([])), "{path}");
+        assert!(shown.contains("the rules have changed") && shown.contains("my-text</textarea>"), "{shown}");
+        assert_eq!(was_in(&shown), "was=null", "a second attempt is refused too");
+
+        let form = format!("{form}&{}", was_in(&dashboard.open(path).await));
+        let (status, _, changes) = dashboard.submit("administer", OWN, path, &form).await;
+        assert!(status == StatusCode::SEE_OTHER && changes.to_string().contains("my-text"), "{form}: {status}");
     }
 }

@@ -1,6 +1,6 @@
 //! Dashboard pages with the users who may connect over MQTT, and with the password and the rules of one user.
 
-use super::forms::{Api, Fields, Next};
+use super::forms::{Api, Fields, Next, refuse_if_outdated};
 use super::{Failure, Frame, InTenant, address, show as page};
 use crate::model::User;
 use crate::words::{count, filters, shell};
@@ -112,6 +112,8 @@ struct UserPage {
     frame: Frame,
     user: User,
     rules: Rules,
+    /// See [`refuse_if_outdated`].
+    was: String,
 }
 
 #[derive(Default, Deserialize)]
@@ -129,11 +131,15 @@ pub(super) async fn show(
     frame.report("password", |_| "The password was changed.".to_owned());
     frame.report("rules", |_| "The rules were saved. They also apply to connected clients.".to_owned());
     let user = management.ask_here(ask::User { name }).await?;
-    Ok(page(&UserPage { frame, rules: Rules::of(user.acl.as_ref()), user }))
+    Ok(page(&UserPage { frame, rules: Rules::of(user.acl.as_ref()), was: json!(user.acl).to_string(), user }))
 }
 
 pub(super) async fn act(api: Api, fields: Fields) -> Result<Next, Problem> {
     let (action, name, password) = (fields.action(), fields.get("name"), fields.get("password"));
+    if let Some(was) = fields.given("was") {
+        let user: User = api.get(&["users", name], &[]).await?;
+        refuse_if_outdated(was, &json!(user.acl))?;
+    }
     let (name, reply) = match action {
         "add" => {
             let user = json!({ "name": name.trim(), "password": password, "acl": Rules::typed(&fields)? });
