@@ -21,6 +21,20 @@ pub(super) fn until_millis(fields: &Fields) -> Result<Option<u64>, Problem> {
     Ok(Some(now_millis().saturating_add(seconds.saturating_mul(1000))))
 }
 
+/// Returns the value of the query parameter `did` after `action` has added a ban that ends at `until`.
+pub(super) fn did_ban(added: &Changed<Banned>, until: Option<u64>, action: &'static str) -> &'static str {
+    match &added.answer.replaced {
+        _ if added.warning.is_some() => super::PENDING,
+        Some(old) if old.outlasts(until) => "shorten",
+        _ => action,
+    }
+}
+
+/// Returns the notice about a ban that has replaced a longer one.
+pub(super) fn shortened(value: &str) -> String {
+    format!("{value} was already banned for longer. The ban now ends earlier.")
+}
+
 #[derive(Template)]
 #[template(path = "bans.html")]
 struct BansPage {
@@ -44,7 +58,7 @@ pub(super) async fn bans(
     let program = link("/api/v1/bans", &[("allTenants", if has_tenants { "true" } else { "" })]);
     let (mut frame, _) = management.frame(&visitor, "/ui/bans", "hermod ban list".into(), program).await?;
     frame.report("add", |value| format!("{value} is banned."));
-    frame.report("shorten", |value| format!("{value} was already banned for longer. The ban now ends earlier."));
+    frame.report("shorten", shortened);
     frame.report("remove", |value| format!("{value} is no longer banned."));
     if let Some(kind) = missed {
         let tenants = management.hits(kind, &frame.did.1).await.other_tenants;
@@ -71,11 +85,7 @@ pub(super) async fn change_bans(api: Api, fields: Fields) -> Result<Next, Proble
             let until = until_millis(&fields)?;
             let ban = json!({ "kind": kind, "value": value, "untilMillis": until, "why": why });
             let added: Changed<Banned> = api.send(Method::POST, &["bans"], &[], Some(ban)).await?;
-            let did = match &added.answer.replaced {
-                _ if added.warning.is_some() => super::PENDING,
-                Some(old) if old.outlasts(until) => "shorten",
-                _ => "add",
-            };
+            let did = did_ban(&added, until, "add");
             let missed = if added.answer.clients == Some(0) { kind } else { "" };
             Ok(Next::open("/ui/bans", &[("did", did), ("value", value), ("missed", missed)]))
         }

@@ -1,16 +1,19 @@
 //! Dashboard page about one client: its connection, its session, and what has happened to it, also if it never got in.
 //! On this page, an operator can disconnect the client, ban it, remove its bans, and end its session.
 
-use super::access::until_millis;
+use super::access::{did_ban, shortened, until_millis};
 use super::forms::{Api, Fields, Next};
 use super::{Failure, Frame, InTenant, address, link, show as page};
 use crate::findings::Finding;
 use crate::incidents::{HOUR, advice_for_end, find_loops, is_loop, notes};
-use crate::model::{Ban, BanKind, Client, ClientView, Event, EventKind, EventSearch, Incidents, ListedBan};
+use crate::model::{
+    Ban, BanKind, Banned, Changed, Client, ClientView, Event, EventKind, EventSearch, Incidents, ListedBan,
+};
 use crate::words::{DEFAULT_TENANT, filters, now_millis, shell};
 use crate::{Problem, clients, events};
 use askama::Template;
 use axum::extract::{Path, Query};
+use axum::http::Method;
 use axum::response::{Html, Redirect};
 use serde::Deserialize;
 use serde_json::json;
@@ -96,6 +99,7 @@ pub(super) async fn show(
     frame.report("disconnect", |_| format!("{client} was disconnected."));
     frame.report("end", |_| format!("The session of {client} was deleted."));
     frame.report("ban", |_| format!("{client} is banned."));
+    frame.report("shorten", |_| shortened(&client));
     frame.report("unban", |_| "The ban was removed.".to_owned());
     let more_events = if events.len() > EVENTS { link("/ui/events", &[("search", &client)]) } else { String::new() };
     // The end of an earlier connection doesn't explain the state after a later one.
@@ -165,8 +169,10 @@ pub(super) async fn act(api: Api, fields: Fields) -> Result<Next, Problem> {
         // A ban also disconnects the client.
         action if action == "ban" || action == "disconnect" && fields.given("ban").is_some() => {
             let why = fields.given("why").unwrap_or("banned in the dashboard");
-            let ban = json!({ "kind": "client", "value": client, "untilMillis": until_millis(&fields)?, "why": why });
-            api.post(&["bans"], ban).await?.did("ban")
+            let until = until_millis(&fields)?;
+            let ban = json!({ "kind": "client", "value": client, "untilMillis": until, "why": why });
+            let added: Changed<Banned> = api.send(Method::POST, &["bans"], &[], Some(ban)).await?;
+            did_ban(&added, until, "ban")
         }
         "disconnect" => api.post(&["clients", "disconnect"], named).await?.did("disconnect"),
         "end" if fields.given("sure").is_none() => {

@@ -64,6 +64,7 @@ impl Cluster for Recorder {
             Question::EndSessionsOfTenant { .. } | Question::DeleteRetained { .. } => json!(1),
             Question::Disconnect { client_ids } | Question::EndSessions { client_ids } => json!(client_ids),
             Question::RemoveBan { .. } | Question::RemoveToken { .. } | Question::Publish(_) => json!(true),
+            Question::AddBan(ban) if ban.value == "banned" => json!({ "kind": "client", "value": "banned" }),
             Question::AddToken(_) => json!(NewToken { token: "secret".into() }),
             Question::RemoveBridge { .. } => json!(["default", "$bridge/a"]),
             Question::AddUser(_)
@@ -342,5 +343,17 @@ async fn rules_that_have_changed_since_the_page_was_opened_are_not_replaced() {
         let form = format!("{form}&{}", was_in(&dashboard.open(path).await));
         let (status, _, changes) = dashboard.submit("administer", OWN, path, &form).await;
         assert!(status == StatusCode::SEE_OTHER && changes.to_string().contains("my-text"), "{form}: {status}");
+    }
+}
+
+#[tokio::test]
+async fn the_page_of_a_client_reports_that_a_ban_was_shortened() {
+    for (form, did) in [
+        ("do=disconnect&id=banned&ban=yes&for=1h", "did=shorten"),
+        ("do=ban&id=banned", "did=ban"),
+        ("do=ban&id=other&for=1h", "did=ban"),
+    ] {
+        let response = Dashboard::new().send(Request::post("/ui/client"), form).await;
+        assert!(response.headers()["location"].to_str().unwrap().ends_with(did), "{form}");
     }
 }
