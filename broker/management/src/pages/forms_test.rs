@@ -357,3 +357,12 @@ async fn the_page_of_a_client_reports_that_a_ban_was_shortened() {
         assert!(response.headers()["location"].to_str().unwrap().ends_with(did), "{form}");
     }
 }
+
+#[tokio::test]
+async fn adding_a_user_whose_name_looks_like_the_login_of_a_tenant_gives_a_warning() {
+    for (query, is_warned) in [("acme%2Fbob", true), ("bob", false), ("a%2Fbob&tenant=acme", false)] {
+        let shown = Dashboard::new().open(&format!("/ui/users?did=add&value={query}")).await;
+        assert!(shown.contains("bob was added"), "{shown}");
+        assert_eq!(shown.contains("a slash does not select a tenant"), is_warned, "{query}");
+    }
+}

@@ -3,7 +3,7 @@
 use super::forms::{Api, Fields, Next, refuse_if_outdated};
 use super::{Failure, Frame, InTenant, address, show as page};
 use crate::model::User;
-use crate::words::{count, filters, shell};
+use crate::words::{DEFAULT_TENANT, count, filters, shell};
 use crate::{Problem, ask};
 use askama::Template;
 use axum::extract::Query;
@@ -91,7 +91,14 @@ pub(super) async fn list(
 ) -> Result<Html<String>, Failure> {
     let (mut frame, _) =
         management.frame(&visitor, "/ui/users", "hermod user list".into(), "/api/v1/users".into()).await?;
-    frame.report("add", |name| format!("The user {name} was added."));
+    let is_default = management.tenant().is_none_or(|tenant| tenant == DEFAULT_TENANT);
+    frame.report("add", |name| match name.split_once('/').filter(|_| is_default) {
+        Some((tenant, user)) => format!(
+            "The user {name} was added to the default tenant, because a slash does not select a tenant. If the user \
+             belongs in the tenant {tenant}, remove it, and add {user} there."
+        ),
+        None => format!("The user {name} was added."),
+    });
     frame.report("remove", |name| format!("The user {name} was removed."));
     let names = management.ask_here(ask::Users { after, search: search.clone(), limit: SHOWN + 1 }).await?;
     let says = match names {
