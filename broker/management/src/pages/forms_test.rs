@@ -366,3 +366,9 @@ async fn adding_a_user_whose_name_looks_like_the_login_of_a_tenant_gives_a_warni
         assert_eq!(shown.contains("a slash does not select a tenant"), is_warned, "{query}");
     }
 }
+
+#[tokio::test]
+async fn the_form_for_a_new_token_says_that_it_replaces_one_with_the_same_name() {
+    let shown = Dashboard::new().open("/ui/tokens").await;
+    assert!(shown.contains("An existing token with this name is replaced"), "{shown}");
+}
