@@ -242,7 +242,12 @@ pub(crate) mod filters {
     /// Formats a time in UTC: `14:32:07` or `28 Nov 06:11`.
     #[askama::filter_fn]
     pub(crate) fn when(value: &u64, _: &dyn Values) -> Result<String> {
-        Ok(crate::words::moment(*value, now_millis()))
+        /// Start of the year 10000, for which there is no date.
+        const END_OF_DATES: u64 = 253_402_300_800_000;
+        Ok(match *value {
+            END_OF_DATES.. => "after the year 9999".to_owned(),
+            millis => crate::words::moment(millis, now_millis()),
+        })
     }
 
     /// Formats the time that has passed since a moment: `4 min 12 s`.

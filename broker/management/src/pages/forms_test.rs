@@ -47,6 +47,7 @@ impl Cluster for Recorder {
             Question::User { name } => {
                 return Ok(json!({ "name": name, "isInCluster": true, "isInFile": false, "acl": { "pub": ["a"] } }));
             }
+            Question::AllBans => return Ok(json!([{ "kind": "user", "value": "a", "untilMillis": 1_u64 << 60 }])),
             Question::Streams => return Ok(json!([])),
             Question::Stream { .. } => return Ok(json!(Stream::default())),
             Question::Unread(_) => {
@@ -371,4 +372,10 @@ async fn adding_a_user_whose_name_looks_like_the_login_of_a_tenant_gives_a_warni
 async fn the_form_for_a_new_token_says_that_it_replaces_one_with_the_same_name() {
     let shown = Dashboard::new().open("/ui/tokens").await;
     assert!(shown.contains("An existing token with this name is replaced"), "{shown}");
+}
+
+#[tokio::test]
+async fn a_ban_with_a_very_far_end_is_not_listed_as_ended() {
+    let shown = Dashboard::new().open("/ui/bans").await;
+    assert!(shown.contains("after the year 9999") && !shown.contains("Jan 1970"), "{shown}");
 }
