@@ -94,7 +94,7 @@ pub fn exact_size(bytes: u64) -> String {
 
 fn utc(millis: u64) -> OffsetDateTime {
     let seconds = i64::try_from(millis / 1000).unwrap_or(i64::MAX);
-    OffsetDateTime::from_unix_timestamp(seconds).unwrap_or(OffsetDateTime::UNIX_EPOCH)
+    OffsetDateTime::from_unix_timestamp(seconds).unwrap_or(time::PrimitiveDateTime::MAX.assume_utc())
 }
 
 /// Formats a time of day in UTC: `14:32:07`.
