@@ -226,7 +226,8 @@ mod tests {
         for how in HOW.1 {
             assert!(steps().any(|step| step.get("how") == *how), "no list has how={how}");
         }
-        for option in CLUSTER.options.iter().filter(|option| **option != PLANT) {
+        // `midway` needs the binary of an older release, which CI doesn't build.
+        for option in CLUSTER.options.iter().filter(|option| **option != PLANT && option.0 != "midway") {
             assert!(lists.iter().any(|list| list.cluster.get(option.0) != option.1[0]), "no list varies {}", option.0);
         }
     }
