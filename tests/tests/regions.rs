@@ -131,7 +131,13 @@ fn with_a_limit_for_the_lag_the_active_region_stops_before_the_standby_takes_ove
     assert_eq!(cluster.ask(0, "POST /api/v1/publish", r#"{"topic": "a", "payload": "x", "qos": 1}"#)?.0, 503);
     until_says(&cluster, 0, "status", false, "`hermod region max-lag off` lets the cluster go on")?;
     cluster.resume(2)?;
-    assert_eq!(connect(address)?.publish("a", "east", 1, true)?, NO_SUBSCRIBERS);
+    // A lease lasts for the limit minus the lag, so the first one after the pause can end at once.
+    let mut code = None;
+    wait_until("the node acknowledges a message again", LIMIT, || {
+        code = connect(address)?.publish("a", "east", 1, true).ok();
+        Ok(code.is_some())
+    })?;
+    assert_eq!(code, Some(NO_SUBSCRIBERS));
 
     // East has not noticed the promotion when it wakes up.
     [0, 1].into_iter().try_for_each(|node| cluster.stop(node))?;
