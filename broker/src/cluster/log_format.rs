@@ -6,8 +6,8 @@
 //! begins to write the format. From then on, a node of an older release that joins later gets no replica.
 //! Each node reports by gossip which format it reads, seals and writes.
 //!
-//! Another cluster, or a recovery that is later undone, may have switched without the older nodes. So a node follows the
-//! switch of other nodes only if all histories that it sees have made it.
+//! Another cluster, or a recovery that is later undone, may have switched without the older nodes. So a node follows
+//! the switch of other nodes only if all histories that it sees have made it.
 //!
 //! Nodes of release 0.0.0 can't read the oldest format that this release writes. So a node stores nothing, and accepts
 //! no clients, until it knows that all nodes run a later release.
