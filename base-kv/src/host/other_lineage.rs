@@ -152,11 +152,11 @@ fn decision(left: Rank, ours: Side, theirs: Side, smaller: bool) -> LineageDecis
         (Ordering::Less, _) => LineageDecision::GiveWay,
         (Ordering::Equal, Rank::Nothing) if !smaller => LineageDecision::GiveWay,
         (Ordering::Greater, _) | (Ordering::Equal, Rank::Nothing) => LineageDecision::GoOn,
-        // The other cluster may be empty, so it must not stop this one.
-        (Ordering::Equal, Rank::Metadata) if !theirs.knows_ranks => LineageDecision::Wait { here: false },
         (Ordering::Equal, Rank::Metadata) if ours.is_alone != theirs.is_alone => {
             LineageDecision::Wait { here: ours.is_alone }
         }
+        // The other cluster may be empty, so it must not stop this one.
+        (Ordering::Equal, Rank::Metadata) if !theirs.knows_ranks => LineageDecision::Wait { here: false },
         (Ordering::Equal, _) => LineageDecision::Wait { here: !smaller },
     }
 }
@@ -234,7 +234,9 @@ impl super::Host {
         let has_begun = ours.iter().filter(is_theirs).any(|side| !side.left);
         let unanswered = unanswered.filter(|_| !has_begun && lacks_range(ours.iter().filter(is_mine)));
         let ours = Side::of(ours.iter().filter(is_mine));
-        let theirs = Side::of(theirs.iter().filter(is_theirs).filter(|side| !side.left));
+        let mut theirs = Side::of(theirs.iter().filter(is_theirs).filter(|side| !side.left));
+        // An earlier release does not report this.
+        theirs.is_alone |= !theirs.knows_ranks && other.followers.is_empty();
         match decision(left, ours, theirs, smaller) {
             LineageDecision::GoOn => Ok(Met::GoesOn),
             LineageDecision::GiveWay => {
@@ -643,7 +645,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cluster_of_an_earlier_release_outranks_an_empty_one_and_stops_no_other() {
+    fn a_cluster_of_an_earlier_release_outranks_an_empty_one_and_stops_only_a_lone_node() {
         let mut out = BytesMut::new();
         put_varint(&mut out, 1);
         put_prefixed(&mut out, b"dist");
@@ -652,6 +654,9 @@ mod tests {
         let earlier = Side::of(read_sides(Reader::new(out.freeze())).unwrap().iter());
         assert_eq!(decision(Nothing, side(Nothing), earlier, true), GiveWay);
         assert_eq!(decision(Nothing, side(Metadata), earlier, false), Wait { here: false });
+        let alone = |side| Side { is_alone: true, ..side };
+        assert_eq!(decision(Nothing, alone(side(Metadata)), earlier, true), Wait { here: true });
+        assert_eq!(decision(Nothing, alone(side(Metadata)), alone(earlier), false), Wait { here: false });
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
