@@ -406,6 +406,26 @@ fn an_upgrade_that_waits_for_a_node_commits_additions_but_no_revocation() -> io:
 }
 
 #[test]
+fn an_upgrade_waits_until_the_nodes_that_a_recovery_has_dropped_are_evicted() -> io::Result<()> {
+    let (net, scratch) = (Net::loopback(4), released::unpack(&released::folder().join("0.3.0-cluster.tar.gz"))?);
+    let mut cluster = Cluster::prepare(&net, ClusterSetup::of(4)?.in_eight_ranges(), scratch.path())?;
+    cluster.launch(1)?;
+    wait_until("the node has recovered all ranges", LIMIT, || {
+        cluster.run(1, &["recover", "--force"])?;
+        Ok(cluster.unready(1).is_none())
+    })?;
+    wait_until("the status names the missing nodes", LIMIT, || {
+        Ok(cluster.run(1, &["status"])?.1.contains("the upgrade waits for"))
+    })?;
+    let status: Value = serde_json::from_str(&Api::of(&cluster, 1).get("cluster")?.1)?;
+    for node in status["nodes"].as_array().into_iter().flatten().filter(|node| node["state"] != "alive") {
+        let (code, text) = cluster.run(1, &["evict", node["id"].as_str().unwrap_or_default()])?;
+        assert_eq!(code, Some(0), "{text}");
+    }
+    released::wait_migrated(&cluster.data(1))
+}
+
+#[test]
 fn an_upgraded_node_with_damaged_bans_refuses_clients_and_says_why() -> io::Result<()> {
     let (net, scratch) = (Net::loopback(1), released::unpack(&released::folder().join("0.3.0-stopped.tar.gz"))?);
     let data = scratch.path().join("node1");

@@ -13,6 +13,7 @@
 //! no clients, until it knows that all nodes run a later release.
 
 use super::facts::{ABOUT, LOG_FORMAT, LogFormats, decode_replicas, replicas_key};
+use super::known_nodes::LastSeen;
 use super::lineage::STORE;
 use super::status::Status;
 use base_cluster::{Cluster, Facts, Members};
@@ -193,12 +194,18 @@ fn next_step(status: &Status) -> Option<Step> {
 /// known.
 fn readers(status: &Status, members: &Members, facts: &Facts) -> (BTreeMap<NodeId, LogFormats>, bool) {
     let mut nodes: BTreeSet<NodeId> = members.live_peers().map(|member| member.run.node).collect();
-    let mut are_all_known = true;
+    let (mut are_all_known, mut has_recovered) = (true, false);
     for control in &status.controls {
         let ranges = control.diagnosis().ranges;
         // The members of a range are unknown until this node knows the range itself.
         are_all_known &= !ranges.is_empty();
         nodes.extend(ranges.iter().flat_map(|range| range.voters.values().chain(range.learners.values()).copied()));
+        has_recovered |= ranges.iter().any(|range| range.range.recovered_at().is_some());
+    }
+    // The nodes that a recovery has dropped may only be cut off. They become members again if it is undone.
+    if has_recovered {
+        let known = status.known_nodes.all();
+        nodes.extend(known.iter().filter(|(_, node)| node.last_seen != LastSeen::Gone).map(|(id, _)| *id));
     }
     // A promotion drops the replicas of the old region, whose nodes return as a standby.
     nodes.extend(status.nodes_of_regions(RegionState::Standby).concat());
