@@ -31,7 +31,7 @@ pub(crate) struct Publication<'a> {
     pub(crate) message: &'a Arc<Message>,
     /// Connection over which the publisher sent the message.
     pub(crate) source: PublisherConnection,
-    /// Time for which a QoS 0 message has waited for a confirmation.
+    /// Time for which the message has waited for a confirmation.
     pub(crate) waited: Duration,
     /// Session of the publisher, if it is connected to this node. Its own subscriptions with No Local don't match.
     pub(crate) publisher: Option<SessionRef>,

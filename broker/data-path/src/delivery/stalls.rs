@@ -36,6 +36,11 @@ impl Stalls {
         beats.last = Some(now);
     }
 
+    /// Returns whether this process was suspended between `since` and `now`.
+    pub(crate) fn has_stalled(&self, since: Instant, now: Instant) -> bool {
+        self.earliest_arrival(since, now) < now
+    }
+
     /// Returns the earliest time at which a packet may have arrived that is read `now`, from a socket that the node has
     /// watched since `watched`.
     pub(crate) fn earliest_arrival(&self, watched: Instant, now: Instant) -> Instant {

@@ -196,6 +196,16 @@ async fn a_will_does_not_overtake_a_message_that_waits_for_a_confirmation() {
 
 #[tokio::test]
 async fn a_retained_message_that_waits_for_a_confirmation_does_not_replace_a_newer_one() {
+    wait_beside_newer_message(QoS::AtMostOnce, [0, 0]).await;
+}
+
+#[tokio::test]
+async fn a_retained_message_with_qos_1_that_waits_on_a_suspended_node_does_not_replace_a_newer_one() {
+    wait_beside_newer_message(QoS::AtLeastOnce, [1, 2]).await;
+}
+
+/// Skips time while two retained messages with these packet IDs wait, which the node takes for a suspension.
+async fn wait_beside_newer_message(qos: QoS, ids: [u16; 2]) {
     let cluster = Cluster::start(2).await;
     let Member { node, to_inboxes, .. } = &cluster.members[1];
     let retained = |topic, payload, qos, id| Publish { retain: true, ..publish(topic, payload, qos, id) };
@@ -203,9 +213,8 @@ async fn a_retained_message_that_waits_for_a_confirmation_does_not_replace_a_new
     let mut device = cluster.connect(1, clean(Version::V5, "device")).await;
     to_inboxes.is_electing.store(true, Ordering::Relaxed);
     cluster.skip(Duration::from_secs(1));
-    device
-        .send_together(["both", "own"].map(|topic| Packet::Publish(retained(topic, "old", QoS::AtMostOnce, 0))))
-        .await;
+    let topics = [("both", ids[0]), ("own", ids[1])];
+    device.send_together(topics.map(|(topic, id)| Packet::Publish(retained(topic, "old", qos, id)))).await;
     until("the messages wait", || node.unrouted.count() == 2).await;
     cluster.skip(Duration::from_secs(3));
     other.publish(retained("both", "new", QoS::AtLeastOnce, 1)).await;

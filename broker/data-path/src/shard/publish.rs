@@ -40,7 +40,8 @@ pub(super) struct Published {
     pub(super) inbound: Option<PacketId>,
     /// Whether the client is allowed to publish this message.
     pub(super) ruling: Ruling,
-    /// See [`Publication::waited`]. Messages with QoS 1 and 2 count as published when they are acknowledged.
+    /// See [`Publication::waited`]. Messages with QoS 1 and 2 count as published when they are acknowledged, unless
+    /// this process was suspended while they waited: their client has probably given up on them.
     pub(super) waited: Duration,
 }
 

@@ -6,6 +6,7 @@ use super::publish::Published;
 use super::{Moment, Shard};
 use crate::delivery::confirmation::FRESH_WAIT;
 use crate::delivery::gate::{Closed, Entrance, Pass};
+use crate::delivery::stalls::Stalls;
 use crate::records::counters;
 use base_types::{QoS, TopicName};
 use inbox_api::{SessionVersion, WillFate};
@@ -53,11 +54,11 @@ impl Unrouted {
     }
 
     /// Removes the first messages, as long as `is_due` accepts the time of their arrival.
-    fn take_while(&mut self, now: Instant, is_due: impl Fn(Instant) -> bool) -> Vec<Published> {
+    fn take_while(&mut self, now: Instant, stalls: &Stalls, is_due: impl Fn(Instant) -> bool) -> Vec<Published> {
         let count = self.messages.iter().take_while(|(since, _)| is_due(*since)).count();
         let timed = |(since, next): (Instant, Published)| match next.op {
-            None => Published { waited: now.saturating_duration_since(since), ..next },
-            Some(_) => next,
+            Some(_) if !stalls.has_stalled(since, now) => next,
+            _ => Published { waited: now.saturating_duration_since(since), ..next },
         };
         let taken: Vec<_> = self.messages.drain(..count).map(timed).collect();
         if self.is_empty() {
@@ -186,7 +187,7 @@ impl Shard {
                 let mut conn = conn.borrow_mut();
                 let unrouted = &mut conn.rare().publishing.unrouted;
                 let covered = |since| !fresh || pass.closed().is_none() && self.node.confirmation.covers(at.now, since);
-                let waited = unrouted.take_while(at.now, covered);
+                let waited = unrouted.take_while(at.now, &self.node.stalls, covered);
                 waited.iter().for_each(|next| self.node.unrouted.leave(next.message.cost()));
                 (waited, unrouted.is_empty())
             };
