@@ -212,7 +212,7 @@ async fn wait_beside_newer_message(qos: QoS, ids: [u16; 2]) {
     let mut other = cluster.connect(0, clean(Version::V5, "other")).await;
     let mut device = cluster.connect(1, clean(Version::V5, "device")).await;
     to_inboxes.is_electing.store(true, Ordering::Relaxed);
-    cluster.skip(Duration::from_secs(1));
+    cluster.skip(Duration::from_millis(200));
     let topics = [("both", ids[0]), ("own", ids[1])];
     device.send_together(topics.map(|(topic, id)| Packet::Publish(retained(topic, "old", qos, id)))).await;
     until("the messages wait", || node.unrouted.count() == 2).await;
