@@ -414,12 +414,16 @@ fn an_upgrade_waits_until_the_nodes_that_a_recovery_has_dropped_are_evicted() ->
         cluster.run(1, &["recover", "--force"])?;
         Ok(cluster.unready(1).is_none())
     })?;
+    let mut missing = Vec::new();
     wait_until("the status names the missing nodes", LIMIT, || {
-        Ok(cluster.run(1, &["status"])?.1.contains("the upgrade waits for"))
+        let status = cluster.run(1, &["status"])?.1;
+        let named = status.lines().find_map(|line| line.split_once("the upgrade waits for ")).unwrap_or_default().1;
+        let is_id = |word: &&str| word.len() == 16 && word.chars().all(|it| it.is_ascii_hexdigit());
+        missing = named.split(' ').filter(is_id).map(str::to_owned).collect();
+        Ok(missing.len() == 3)
     })?;
-    let status: Value = serde_json::from_str(&Api::of(&cluster, 1).get("cluster")?.1)?;
-    for node in status["nodes"].as_array().into_iter().flatten().filter(|node| node["state"] != "alive") {
-        let (code, text) = cluster.run(1, &["evict", node["id"].as_str().unwrap_or_default()])?;
+    for node in &missing {
+        let (code, text) = cluster.run(1, &["evict", node])?;
         assert_eq!(code, Some(0), "{text}");
     }
     released::wait_migrated(&cluster.data(1))

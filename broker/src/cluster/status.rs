@@ -220,13 +220,15 @@ impl Status {
 
     /// Evicts a node: all nodes treat it as dead, and its replicas are replaced at once. Gossip does not know a dead
     /// node if all other nodes were started after its death. Such a node can be evicted nevertheless if a Raft group
-    /// (range) still has a replica on it.
+    /// (range) still has a replica on it, or if this node remembers it.
     pub(crate) async fn evict(&self, node: NodeId) -> Result<(), EvictError> {
         let run = self.last_run(node);
+        let is_remembered = self.known_nodes.all().get(&node).is_some_and(|known| known.last_seen != LastSeen::Gone);
         // SWIM excludes an evicted process for good. That would stop a region that was promoted behind a broken link.
         if !self.may_be_cut_off(node).await {
             match self.cluster.evict(node).await {
-                Err(EvictError::Unknown(_)) if self.has_replicas(node) || self.active_region.knows(node) => {}
+                Err(EvictError::Unknown(_))
+                    if is_remembered || self.has_replicas(node) || self.active_region.knows(node) => {}
                 result => result?,
             }
         }
