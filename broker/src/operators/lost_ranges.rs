@@ -31,8 +31,9 @@ pub(super) fn has_log(replica: &&ReplicaView) -> bool {
     !replica.voters.is_empty()
 }
 
-/// Returns the ranges of a store that have no majority, and no replica on this node. `promoted` are the ranges of the
-/// last promotion, which gossip doesn't show if their only node failed before it had replicated them.
+/// Returns the ranges of a store that have no majority, and no replica on this node, in the order of their numbers.
+/// `promoted` are the ranges of the last promotion, which gossip doesn't show if their only node failed before it had
+/// replicated them.
 pub(super) fn lost_ranges(landscape: &Landscape, promoted: &[RangeId]) -> Vec<LostRange> {
     // The wanted number of voters does not matter for these problems.
     let diagnosis = diagnose(landscape, 1);
@@ -56,6 +57,7 @@ pub(super) fn lost_ranges(landscape: &Landscape, promoted: &[RangeId]) -> Vec<Lo
     }
     let own = landscape.nodes.get(&landscape.me).map(|me| &me.replicas[..]).unwrap_or_default();
     lost.retain(|lost| own.iter().filter(has_log).all(|replica| replica.range.id != lost.range.id));
+    lost.sort_by_key(|lost| lost.range);
     lost
 }
 
@@ -77,34 +79,54 @@ fn remains(landscape: &Landscape, range: RangeId) -> Remains {
 mod tests {
     use super::*;
     use base_kv_api::ReplicaId;
-    use base_kv_api::balance::Role;
+    use base_kv_api::balance::{NodeView, Role};
     use base_types::{Incarnation, NodeRun};
     use std::collections::BTreeMap;
+    use std::time::Duration;
+
+    const ME: NodeRun = NodeRun { node: NodeId(1), incarnation: Incarnation(1) };
+
+    fn stopped(id: u64) -> ReplicaView {
+        ReplicaView {
+            range: RangeId { id, lineage: 1, epoch: 1 },
+            replica: ReplicaId::default(),
+            role: Role::Stopped,
+            term: 0,
+            leader: None,
+            config: 0,
+            changing: false,
+            voters: BTreeMap::new(),
+            learners: BTreeMap::new(),
+            last: (0, 0),
+            committed: 0,
+            applied: 0,
+            matched: BTreeMap::new(),
+            working_since: None,
+            fault: None,
+        }
+    }
 
     #[test]
     fn a_range_has_not_lost_its_data_while_a_node_recovers_it() {
-        let (node, range) = (NodeId(1), RangeId { id: 8, lineage: 1, epoch: 1 });
         let with_fault = |fault: &str| {
-            let stopped = ReplicaView {
-                range,
-                replica: ReplicaId::default(),
-                role: Role::Stopped,
-                term: 0,
-                leader: None,
-                config: 0,
-                changing: false,
-                voters: BTreeMap::new(),
-                learners: BTreeMap::new(),
-                last: (0, 0),
-                committed: 0,
-                applied: 0,
-                matched: BTreeMap::new(),
-                working_since: None,
-                fault: Some(fault.to_owned()),
-            };
-            remains(&Landscape::alone(NodeRun { node, incarnation: Incarnation(1) }, "inbox", vec![stopped]), range)
+            let replica = ReplicaView { fault: Some(fault.to_owned()), ..stopped(8) };
+            remains(&Landscape::alone(ME, "inbox", vec![replica]), stopped(8).range)
         };
-        assert_eq!(with_fault("the range is being recovered"), Remains::MaybeOn(node));
+        assert_eq!(with_fault("the range is being recovered"), Remains::MaybeOn(ME.node));
         assert_eq!(with_fault("the log is damaged"), Remains::Nothing);
+    }
+
+    #[test]
+    fn lost_ranges_are_listed_by_number() {
+        let dead = NodeRun { node: NodeId(2), ..ME };
+        let voter = |id, counter| {
+            let replica = ReplicaId { store: 2, counter };
+            ReplicaView { replica, voters: BTreeMap::from([(replica, dead.node)]), ..stopped(id) }
+        };
+        let (liveness, replicas) = (Liveness::Dead(Duration::from_secs(9)), vec![voter(9, 2), voter(12, 1)]);
+        let mut landscape = Landscape::alone(ME, "inbox", Vec::new());
+        landscape.nodes.insert(dead.node, NodeView { liveness, replicas, ..NodeView::unknown(dead) });
+        let numbers: Vec<u64> = lost_ranges(&landscape, &[]).iter().map(|lost| lost.range.id).collect();
+        assert_eq!(numbers, Vec::from_iter(8..16));
     }
 }
