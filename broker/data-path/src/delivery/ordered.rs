@@ -65,18 +65,30 @@ impl Held {
         }
         let (node, tenant, sent) = (Arc::clone(node), tenant.clone(), CancellationToken::new());
         self.last.extend(keys.map(|key| (key, sent.clone())));
+        let since = node.clock.now();
         let held = base_task::critical("held message").spawn(async move {
             let sent = sent.drop_guard();
             let delivered = join_all(behind.into_iter().map(|to| node.other_nodes.has_delivered(to)));
             drop(tokio::time::timeout(HOLD_MAX, delivered).await);
             join_all(earlier.iter().map(CancellationToken::cancelled)).await;
-            let propose = || node.retain.publish_late(&tenant, message, from, waited);
+            let propose = || {
+                // After a suspension, the publisher has probably continued on another node.
+                let now = node.clock.now();
+                let stalled = if node.stalls.has_stalled(since, now) { now - since } else { Duration::ZERO };
+                node.retain.publish_late(&tenant, message, from, waited + stalled)
+            };
             let published = node.retain_in(&tenant, generation, propose).await;
             drop(sent);
             node.ordering.lock().forget_sent(keys);
             published.await
         });
         Box::pin(async move { held.await.unwrap_or(Err(RetainError::Unknown)) })
+    }
+
+    /// Returns the number of topics and publishers with a held message.
+    #[cfg(test)]
+    pub(super) fn keys(&self) -> usize {
+        self.last.len()
     }
 
     fn forget_sent(&mut self, keys: [OrderKey; 2]) {

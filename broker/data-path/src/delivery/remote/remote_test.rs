@@ -11,6 +11,7 @@ use mqtt_codec::{Packet, Publish, Version};
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 /// Loses the next batch, as if its connection had broken, and handles all later ones.
 fn lose_next(remote: &Arc<OtherNodes>) {
@@ -85,6 +86,46 @@ async fn a_delayed_message_does_not_follow_a_newer_one_that_its_publisher_sent_o
     assert_eq!(cluster.members[0].node.metrics.node().dropped.get(counters::NODE_AWAY), 2);
 }
 
+/// Holds back the messages that are forwarded to the second node.
+fn stall_forwarding(cluster: &Cluster) -> Held {
+    let held = Held::default();
+    let stalled_link = Arc::clone(&held);
+    let hold_all = move |from: NodeRun, body: Bytes, reply: Reply| stalled_link.lock().push((from, body, reply));
+    cluster.members[1].node.other_nodes.mesh.serve(Service::LIVE, Arc::new(hold_all));
+    held
+}
+
+fn resume_forwarding(cluster: &Cluster, held: &Held) {
+    let remote = &cluster.members[1].node.other_nodes;
+    let receiver = Arc::new(Receiver(Arc::downgrade(remote)));
+    let release = || held.lock().drain(..).for_each(|(from, body, reply)| receiver.handle(from, body, reply));
+    release();
+    remote.mesh.serve(Service::LIVE, receiver.clone());
+    release();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_retained_message_that_is_held_on_a_suspended_node_does_not_replace_a_newer_one() {
+    let cluster = Cluster::start(2).await;
+    let mut other = cluster.connect(1, clean(Version::V5, "other")).await;
+    other.subscribe("a", QoS::AtMostOnce).await;
+    let held = stall_forwarding(&cluster);
+    let retained = |topic, payload, id| Publish { retain: true, ..publish(topic, payload, QoS::AtLeastOnce, id) };
+    let messages = [publish("a", "first", QoS::AtLeastOnce, 1), retained("a", "old", 2), retained("b", "last", 3)];
+    let mut publisher = cluster.connect(0, clean(Version::V5, "publisher")).await;
+    publisher.send_together(messages.map(Packet::Publish)).await;
+    let node = &cluster.members[0].node;
+    until("both retained messages are held", || node.ordering.lock().keys() == 3).await;
+    // The nodes take skipped time for a suspension.
+    cluster.skip(Duration::from_secs(3));
+    other.publish(retained("a", "new", 1)).await;
+    resume_forwarding(&cluster, &held);
+    until("the last message is retained", || node.retain.topic_count() == 2).await;
+    let mut late = cluster.connect(0, clean(Version::V5, "late")).await;
+    late.subscribe("a", QoS::AtMostOnce).await;
+    assert_eq!(late.payload().await, "new");
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_retained_message_does_not_overtake_a_forwarded_one() {
     for (connect, qos) in
@@ -93,10 +134,7 @@ async fn a_retained_message_does_not_overtake_a_forwarded_one() {
         let cluster = Cluster::start(2).await;
         let mut subscriber = cluster.connect(1, clean(Version::V5, "subscriber")).await;
         subscriber.subscribe("#", QoS::AtMostOnce).await;
-        let (remote, held) = (&cluster.members[1].node.other_nodes, Held::default());
-        let stalled_link = Arc::clone(&held);
-        let hold_all = move |from: NodeRun, body: Bytes, reply: Reply| stalled_link.lock().push((from, body, reply));
-        remote.mesh.serve(Service::LIVE, Arc::new(hold_all));
+        let held = stall_forwarding(&cluster);
 
         let retained = |topic, payload, id| Publish { retain: true, ..publish(topic, payload, qos, id) };
         let messages = [publish("a", "first", qos, 1), retained("a", "second", 2), retained("b", "third", 3)];
@@ -106,11 +144,7 @@ async fn a_retained_message_does_not_overtake_a_forwarded_one() {
         cluster.connect(0, clean(Version::V5, "other")).await.publish(retained("c", "unrelated", 1)).await;
         assert_eq!(subscriber.payload().await, "unrelated");
 
-        let receiver = Arc::new(Receiver(Arc::downgrade(remote)));
-        let release = || held.lock().drain(..).for_each(|(from, body, reply)| receiver.handle(from, body, reply));
-        release();
-        remote.mesh.serve(Service::LIVE, receiver.clone());
-        release();
+        resume_forwarding(&cluster, &held);
         for expected in ["first", "second", "third"] {
             assert_eq!(subscriber.payload().await, expected);
         }
