@@ -28,6 +28,7 @@ use base_rpc::{Lane, Mesh, Service};
 use base_types::{Incarnation, NodeId, NodeRun};
 use harness::{Cluster, Loss, SOON, command, soon, until, with_learner, without_learners};
 use openraft::raft::{AppendEntriesRequest, VoteRequest};
+use std::time::Duration;
 
 #[tokio::test(start_paused = true)]
 async fn three_nodes_take_commands_anywhere_and_hold_the_same_in_the_end() {
@@ -110,6 +111,25 @@ async fn all_nodes_lose_power_at_once_and_lose_nothing_that_was_answered() {
             cluster.view(0)
         );
     }
+    cluster.assert_alike().await;
+    cluster.shutdown().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_node_of_an_older_release_gets_no_entry_of_the_new_log_format() {
+    let mut cluster = Cluster::with_deadline(3, Duration::from_secs(5)).await;
+    cluster.grow().await;
+    let leader = cluster.leader().await;
+    let (follower, older) = ((leader + 1) % 3, (leader + 2) % 3);
+    [leader, follower].iter().for_each(|node| cluster.downgrade(*node, &[older]));
+    // So many entries also need a snapshot.
+    for number in 0..100 {
+        soon(cluster.range(leader).mutate(command(number))).await.unwrap();
+    }
+    cluster.downgrade(follower, &[leader, older]);
+    assert!(soon(cluster.range(follower).mutate(command(100))).await.is_err());
+    assert_eq!((cluster.journal(leader).len(), cluster.journal(older).len()), (100, 0));
+    [leader, follower].iter().for_each(|node| cluster.downgrade(*node, &[]));
     cluster.assert_alike().await;
     cluster.shutdown().await;
 }

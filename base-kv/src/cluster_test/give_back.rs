@@ -211,6 +211,24 @@ async fn an_undo_right_after_the_partition_fails_the_waiting_commands_of_all_ran
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_node_stays_in_quarantine_until_the_old_group_is_upgraded() {
+    let (cluster, dist) = recover_only_routes(false).await;
+    cluster.downgrade(CUT, &[0, 1]);
+    for node in [0, 1] {
+        let view = view(&cluster, node, "dist");
+        cluster.node(CUT).set_older_replicas(view.voters[&view.replica], Some(vec![(view.range, view.replica)]));
+    }
+    cluster.hub.heal();
+    until("the quarantine begins", || cluster.node(CUT).stats().in_quarantine).await;
+    assert!(soon(cluster.node(CUT).execute("dist", undoing(&cluster, CUT, dist))).await.is_err());
+    assert_eq!(cluster.range(CUT).mutate(command(2)).await, Err(MutateError::Quarantined));
+    cluster.downgrade(CUT, &[]);
+    soon(cluster.node(CUT).execute("dist", undoing(&cluster, CUT, dist))).await.unwrap();
+    assert_eq!(stored_after_return(&cluster).await, [1, 3]);
+    cluster.shutdown().await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_quarantine_ends_when_the_old_group_stops_working() {
     let (mut cluster, dist) = recover_only_routes(false).await;
     let is_held = |cluster: &Cluster| cluster.node(CUT).stats().in_quarantine;

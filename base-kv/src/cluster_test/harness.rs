@@ -100,6 +100,8 @@ struct Losses {
     round_trip: Mutex<Option<Duration>>,
     /// Node that gets no Raft messages.
     starved: Mutex<Option<NodeId>>,
+    /// Nodes that drop the messages which release 0.3.0 can't read.
+    older: Mutex<Vec<NodeId>>,
 }
 
 struct Lossy {
@@ -136,6 +138,10 @@ impl Mesh for Lossy {
     fn call(&self, to: NodeId, lane: Lane, service: Service, body: Bytes, deadline: Duration) -> CallFuture {
         if service == Service::RAFT && self.losses.own_end.load(Ordering::Relaxed) && takes_sender_out(&body) {
             return Box::pin(std::future::ready(Err(CallError::Lost { to })));
+        }
+        let is_new = wire::format_of(&body).is_some() || service == Service::REPLICA && body[1] == kind::OUTLASTS;
+        if is_new && self.losses.older.lock().contains(&to) {
+            return Box::pin(std::future::ready(Err(CallError::Refused { to })));
         }
         let has_no_commits = service == Service::RAFT && self.losses.commits.load(Ordering::Relaxed);
         let body = if has_no_commits { without_commits(body) } else { body };
@@ -425,6 +431,11 @@ impl Cluster {
         host.start().await.unwrap();
         let range = host.client(self.spec);
         self.up[node] = Some((host, range));
+    }
+
+    /// Lets the nodes `older` treat the messages of a node as release 0.3.0 does.
+    pub(super) fn downgrade(&self, node: usize, older: &[usize]) {
+        *self.disks[node].losses.older.lock() = older.iter().map(|older| NodeId(*older as u64 + 1)).collect();
     }
 
     /// Shuts a node down normally.

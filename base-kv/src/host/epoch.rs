@@ -21,10 +21,11 @@
 //! asks all members once a second, so a replaced leader soon stops; and one without a majority tells its followers.
 
 use super::Inner;
-use super::notes::{Note, put_standing, read_standing};
+use super::notes::Note;
 use super::service::failed;
 use crate::raft::wire::{self, Address, Refusal, kind, put_range};
 use crate::raft::{self, Change, Failed, LogId, PROMISE, Promise, SharedNetwork, Slot, StoredMembership, slot_key};
+use crate::raft::{put_standing, read_standing};
 use crate::range::Replica;
 use base_kv_api::balance::Role;
 use base_kv_api::recovery::{Answer, Member, Standing};

@@ -9,21 +9,23 @@
 //!
 //! A node undoes all its mistaken recoveries in one step, so that it does not serve a recovered range beside one that
 //! has returned. A recovery stands, for the time being, if no reachable node works in its old group.
+//!
+//! A switch of the log format can't be undone. A node that has switched since the recovery therefore stays in
+//! quarantine until the leaders of the old groups are ready for its format.
 
 use super::epoch::{ask_members, is_abandoned};
 use super::execute::ExecuteError;
-use super::notes::{Archived, Note, Origin, read_standing};
+use super::notes::{Archived, Note, Origin};
 use super::record::State;
 use super::{Inner, Slots};
-use crate::raft::wire::{self, Address, Refusal, kind, put_range, read_range};
-use crate::raft::{ARCHIVED, Change, LogStore, Slot, put_replica, replica as read_replica, slot_key};
-use crate::range::{Client, Replica, Shared};
+use crate::raft::wire::{Address, Refusal, kind};
+use crate::raft::{ARCHIVED, Change, LogStore, Slot, read_standing, slot_key};
+use crate::range::{Client, Outlasting, Replica, Shared};
 use base_kv_api::recovery::Fork;
 use base_kv_api::{KvError, RangeId, ReplicaId};
 use base_rpc::{Lane, Service};
 use base_types::NodeId;
-use base_types::wire::{Reader, WireError};
-use bytes::{BufMut, BytesMut};
+use bytes::BytesMut;
 use futures_util::future::try_join_all;
 use std::sync::Arc;
 use std::time::Duration;
@@ -38,24 +40,9 @@ struct Mistake {
     earlier: RangeId,
 }
 
-/// Reads the reply of [`Inner::answer_outlasts`].
-fn read_outlasting(mut r: Reader) -> Result<(RangeId, Option<(ReplicaId, NodeId)>), WireError> {
-    let earlier = read_range(&mut r)?;
-    let leader = if r.u8()? == 0 { None } else { Some((read_replica(&mut r)?, NodeId(r.u64()?))) };
-    Ok((earlier, leader))
-}
-
-/// Asks the other nodes for the Raft groups that outlast `recovered`, each with its leader if that is known.
-///
-/// One member's answer is enough, as it is for a quarantine. The leader may have joined the group after the recovery.
-async fn outlasting_groups(client: &Client, recovered: RangeId) -> Vec<(RangeId, Option<(ReplicaId, NodeId)>)> {
-    let answers = client.ask_outlasting(recovered).await;
-    answers.into_iter().filter_map(|answer| read_outlasting(answer).ok()).collect()
-}
-
 fn unconfirmed(node: NodeId, earlier: RangeId, recovered: RangeId) -> ExecuteError {
     let cause = format!(
-        "it does not confirm that the majority of {earlier} works now, and has worked without interruption since before the recovery, so {recovered} continues"
+        "it runs an older release, or does not confirm that the majority of {earlier} works now and has worked without interruption since before the recovery, so {recovered} continues"
     );
     ExecuteError::Node { node, cause }
 }
@@ -91,7 +78,7 @@ impl Inner {
         }
         let address = Address { range: earlier, from: recovered.id, to: leader };
         let continues = self.outlasts(&address, node, range).await?
-            || outlasting_groups(&client, range).await.iter().any(|(group, _)| *group == earlier)
+            || client.ask_outlasting(range).await.iter().any(|it| it.group == earlier)
             || self.is_given_up(&recovered).await;
         if !continues || !self.has_majority(&address, node).await {
             return Err(unconfirmed(node, earlier, range));
@@ -102,7 +89,6 @@ impl Inner {
         let others = try_join_all(asked).await?;
         let mut mistakes: Vec<Mistake> = others.into_iter().flatten().collect();
         mistakes.push(Mistake { recovered, client, earlier });
-        self.shared.log_format.fall_back_to(node).await?;
         let _undoing = self.shared.network.quarantine.undoing();
         let undone = self.undo(&mut slots, mistakes).await;
         // The commands for the other ranges were computed from the recovered data too.
@@ -123,9 +109,9 @@ impl Inner {
     async fn find_mistake(&self, recovered: Arc<Replica>) -> Result<Option<Mistake>, ExecuteError> {
         let range = recovered.range;
         let Some(client) = self.registered(recovered.store, range.id) else { return Ok(None) };
-        let groups = outlasting_groups(&client, range).await;
-        let latest = groups.into_iter().max_by_key(|(earlier, leader)| (earlier.epoch, leader.is_some()));
-        let Some((earlier, leader)) = latest else { return Ok(None) };
+        let groups = client.ask_outlasting(range).await;
+        let latest = groups.into_iter().max_by_key(|it| (it.group.epoch, it.leader.is_some()));
+        let Some(Outlasting { group: earlier, leader }) = latest else { return Ok(None) };
         let why = "has to return to its old Raft group too, which has no leader now";
         let (leader, node) = leader.ok_or(ExecuteError::Unfit { replica: recovered.id, why })?;
         let address = Address { range: earlier, from: recovered.id, to: leader };
@@ -210,19 +196,13 @@ impl Inner {
         let outlasts =
             |it: &&Arc<Replica>| recovered.succeeds(&it.range) && it.range.outlasts(it.working_since(), recovered);
         let earlier = self.replicas.read().values().find(outlasts).cloned().ok_or(Refusal::Unknown)?;
-        let (mut out, leader) = (wire::done(49), earlier.leader());
+        let leader = earlier.leader();
         #[cfg(feature = "sim")]
         let leader = match crate::sim::has(crate::sim::Fault::IgnoreSuspensions) {
             true => leader.or(Some((earlier.id, self.shared.node))),
             false => leader,
         };
-        put_range(&mut out, &earlier.range);
-        out.put_u8(u8::from(leader.is_some()));
-        if let Some((leader, node)) = leader {
-            put_replica(&mut out, leader);
-            out.put_u64(node.0);
-        }
-        Ok(out)
+        Ok(Outlasting { group: earlier.range, leader }.reply())
     }
 
     /// Asks a member of the old Raft group since when its majority has worked without a break. Returns whether the
@@ -250,8 +230,8 @@ impl Inner {
         (abandoned || recovered.membership().log_id().is_none()) && !recovered.is_working()
     }
 
-    /// Checks whether a majority answers the leader of the old Raft group now. The leader asks the majority before it
-    /// answers.
+    /// Checks whether the leader of the old Raft group accepts the log format of this node, and a majority answers it
+    /// now. The leader asks the majority before it answers.
     ///
     /// A leader that was suspended (for example, with its virtual machine) continues with the state from before, and at
     /// first believes that its majority still works. Without this check, it would undo a recovery that was necessary.
@@ -260,7 +240,7 @@ impl Inner {
         if crate::sim::has(crate::sim::Fault::IgnoreSuspensions) {
             return true;
         }
-        let body = address.head(kind::ASK, 0).freeze();
+        let body = self.shared.network.for_readers(address.head(kind::ASK, 0));
         self.shared.network.ask(node, Lane::Bulk, Service::REPLICA, body, ASK_DEADLINE).await.is_ok()
     }
 

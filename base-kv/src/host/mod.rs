@@ -188,8 +188,16 @@ impl Host {
         let space = Arc::new(space);
         let node = mesh.me().node;
         let (heartbeats, outgoing, catch_up) = (Heartbeats::default(), Outgoing::default(), CatchUpRate::default());
-        let quarantine = Quarantine::default();
-        let network = SharedNetwork { mesh, heartbeats, outgoing, catch_up, quarantine, append_deadline };
+        let (quarantine, log_format) = (Quarantine::default(), Arc::new(LogFormat::new(data_dir)));
+        let network = SharedNetwork {
+            mesh,
+            heartbeats,
+            outgoing,
+            catch_up,
+            quarantine,
+            log_format: Arc::clone(&log_format),
+            append_deadline,
+        };
         let shared = Shared {
             config: Arc::new(config),
             budgets: Arc::default(),
@@ -204,7 +212,8 @@ impl Host {
             observer,
             space,
             network: Arc::new(network),
-            log_format: Arc::new(LogFormat::new(data_dir)),
+            log_format,
+            older_replicas: Arc::default(),
             changes: watch::Sender::new(0),
         };
         let inner = Inner {
@@ -327,6 +336,16 @@ impl Host {
     #[must_use]
     pub fn log_format(&self) -> &LogFormat {
         &self.inner.shared.log_format
+    }
+
+    /// Sets the replicas of a node that runs release 0.3.0 or an earlier one; `None` if it runs a later one. Such a node
+    /// can tell whether a recovery was a mistake only if the question names its replica.
+    pub fn set_older_replicas(&self, node: NodeId, replicas: Option<Vec<(RangeId, ReplicaId)>>) {
+        let mut known = self.inner.shared.older_replicas.lock();
+        match replicas {
+            Some(replicas) => known.insert(node, replicas),
+            None => known.remove(&node),
+        };
     }
 
     /// Sets which nodes are in a standby region. They still vote during a switchover, but slow connections then neither

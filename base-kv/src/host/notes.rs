@@ -12,9 +12,10 @@ use crate::raft::{
     ARCHIVED, COMPLETE_BEFORE, Change, ESTIMATE, GIVEN_UP, LeaderId, LogId, ORIGIN, PROMISE, Promise, REPORT, SEALED,
     Slot,
 };
-use crate::raft::{put_log_id, put_replica, read_log_id, replica as read_replica, slot_key};
-use base_kv_api::balance::Role;
-use base_kv_api::recovery::{Answer, Fork, Member, RecoveryReport, Standing};
+use crate::raft::{
+    put_log_id, put_replica, put_standing, read_log_id, read_standing, replica as read_replica, slot_key,
+};
+use base_kv_api::recovery::{Answer, Fork, Member, RecoveryReport};
 use base_kv_api::{KvError, RangeId, ReplicaId};
 use base_types::wire::{Reader, WireError, put_prefixed, put_varint};
 use base_types::{NodeId, WallMs};
@@ -294,35 +295,11 @@ fn read_answer(r: &mut Reader) -> Result<Answer, WireError> {
     })
 }
 
-const ROLES: [Role; 5] = [Role::Learner, Role::Follower, Role::Candidate, Role::Leader, Role::Stopped];
-
-pub(super) fn put_standing(out: &mut impl BufMut, standing: &Standing) {
-    out.put_u8(ROLES.iter().position(|role| *role == standing.role).unwrap_or_default() as u8);
-    for number in [standing.term, standing.last.0, standing.last.1, standing.committed] {
-        put_varint(out, number);
-    }
-    out.put_u8(u8::from(standing.working));
-    put_varint(out, standing.working_since.map_or(0, |since| since.0));
-    put_varint(out, standing.promised.unwrap_or(0));
-}
-
-pub(super) fn read_standing(r: &mut Reader) -> Result<Standing, WireError> {
-    let role = r.u8()?;
-    let invalid = WireError::Invalid { what: "the role of a replica", value: u64::from(role) };
-    Ok(Standing {
-        role: *ROLES.get(usize::from(role)).ok_or(invalid)?,
-        term: r.varint()?,
-        last: (r.varint()?, r.varint()?),
-        committed: r.varint()?,
-        working: r.u8()? != 0,
-        working_since: Some(WallMs(r.varint()?)).filter(|since| since.0 != 0),
-        promised: Some(r.varint()?).filter(|epoch| *epoch != 0),
-    })
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use base_kv_api::balance::Role;
+    use base_kv_api::recovery::Standing;
     use std::fmt::Debug;
 
     fn survives<N: Note + PartialEq + Debug>(note: &N) {

@@ -1,10 +1,9 @@
 //! Asks the other nodes whether a recovery on this node was a mistake, see `raft/quarantine.rs`.
 
 use super::Inner;
-use crate::raft::{Failed, Inquiry};
+use crate::raft::Inquiry;
 use crate::range::{Replica, Shared};
 use base_kv_api::RangeId;
-use base_rpc::CallError;
 use futures_util::future::join_all;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -22,7 +21,7 @@ impl Inner {
                 let ranges: Vec<String> = outlasted.iter().map(ToString::to_string).collect();
                 tracing::warn!(
                     ranges = ranges.join(", "),
-                    "this node is in quarantine: it has recovered ranges whose old Raft groups still work, and serves no client until these recoveries are undone. If that takes more than seconds, check its connections to the other nodes"
+                    "this node is in quarantine: it has recovered ranges whose old Raft groups still work, and serves no client until these recoveries are undone. If that takes more than seconds, check its connections to the other nodes, stop evicted nodes, and upgrade older ones"
                 );
                 inner.fail_held_commands();
             }
@@ -57,10 +56,9 @@ async fn ask(shared: &Shared, mut inquiry: Inquiry) -> (Inquiry, BTreeSet<RangeI
     let mut outlasted = BTreeSet::new();
     for ((node, range), answer) in questions.into_iter().zip(answers) {
         match answer {
-            Ok(_) => _ = outlasted.insert(range),
-            // Release 0.3.0 does not know the question, and drops it.
-            Err(Failed::Refused(_) | Failed::Call(CallError::Refused { .. })) => {}
-            Err(Failed::Call(_)) => _ = inquiry.nodes.remove(&node),
+            Ok(Some(_)) => _ = outlasted.insert(range),
+            Ok(None) => {}
+            Err(_) => _ = inquiry.nodes.remove(&node),
         }
     }
     (inquiry, outlasted)

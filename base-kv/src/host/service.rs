@@ -34,6 +34,10 @@ pub(super) fn serve(inner: &Arc<Inner>) {
         let invalid_log = Arc::clone(&invalid_log);
         Arc::new(move |from: NodeRun, body: Bytes, reply: Reply| {
             let Some(inner) = inner.upgrade() else { return };
+            // The sender repeats the message, and this node seals its data directory when it learns of the switch.
+            if wire::format_of(&body).is_some_and(|format| format > inner.shared.log_format.sealed()) {
+                return;
+            }
             if let Err(error) = handle(&inner, body, reply)
                 && invalid_log.is_due(from.node, Instant::now())
             {

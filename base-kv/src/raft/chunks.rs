@@ -54,6 +54,7 @@ impl Peer {
             body.put_u64(offset);
             body.put_u8(u8::from(is_last));
             body.put_slice(&chunk);
+            let body = network.for_readers(body);
             offset += chunk.len() as u64;
 
             while (is_last || in_flight.len() >= usize::from(window))
@@ -68,10 +69,10 @@ impl Peer {
                 // The other node may take minutes to install the snapshot. Meanwhile, other replicas can send theirs,
                 // and the engine can free the data that was deleted since the snapshot began.
                 drop((turn, encoder));
-                let installed = network.ask(self.node, Lane::Bulk, Service::REPLICA, body.freeze(), deadline);
+                let installed = network.ask(self.node, Lane::Bulk, Service::REPLICA, body, deadline);
                 return Ok(read_vote(&mut installed.await?).map_err(Failed::from)?);
             }
-            let reply = network.mesh.call(self.node, Lane::Bulk, Service::REPLICA, body.freeze(), CHUNK_DEADLINE);
+            let reply = network.mesh.call(self.node, Lane::Bulk, Service::REPLICA, body, CHUNK_DEADLINE);
             in_flight.push_back((Instant::now(), reply));
         }
     }

@@ -1,7 +1,10 @@
-//! Encoding of votes, log ids and memberships, written by hand. On disk, each value begins with a format version.
+//! Encoding of votes, log ids, memberships and the state of a replica, written by hand. On disk, each value begins with
+//! a format version.
 
 use super::{Host, LeaderId, Lineages, LogId, Membership, Proposers, StoredMembership, Vote};
 use base_kv_api::ReplicaId;
+use base_kv_api::balance::Role;
+use base_kv_api::recovery::Standing;
 use base_types::wire::{Reader, WireError, put_varint};
 use base_types::{NodeId, WallMs};
 use bytes::{BufMut, Bytes};
@@ -178,6 +181,32 @@ impl Applied {
         let lineages = if format < FORMAT_WITH_LINEAGES { Lineages::default() } else { Lineages::decode(&mut r)? };
         r.finish().map(|()| Self { log_id, membership, stamped, proposers, lineages })
     }
+}
+
+const ROLES: [Role; 5] = [Role::Learner, Role::Follower, Role::Candidate, Role::Leader, Role::Stopped];
+
+pub(crate) fn put_standing(out: &mut impl BufMut, standing: &Standing) {
+    out.put_u8(ROLES.iter().position(|role| *role == standing.role).unwrap_or_default() as u8);
+    for number in [standing.term, standing.last.0, standing.last.1, standing.committed] {
+        put_varint(out, number);
+    }
+    out.put_u8(u8::from(standing.working));
+    put_varint(out, standing.working_since.map_or(0, |since| since.0));
+    put_varint(out, standing.promised.unwrap_or(0));
+}
+
+pub(crate) fn read_standing(r: &mut Reader) -> Result<Standing, WireError> {
+    let role = r.u8()?;
+    let invalid = WireError::Invalid { what: "the role of a replica", value: u64::from(role) };
+    Ok(Standing {
+        role: *ROLES.get(usize::from(role)).ok_or(invalid)?,
+        term: r.varint()?,
+        last: (r.varint()?, r.varint()?),
+        committed: r.varint()?,
+        working: r.u8()? != 0,
+        working_since: Some(WallMs(r.varint()?)).filter(|since| since.0 != 0),
+        promised: Some(r.varint()?).filter(|epoch| *epoch != 0),
+    })
 }
 
 #[cfg(test)]

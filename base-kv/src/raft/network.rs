@@ -5,11 +5,12 @@ use super::heartbeats::Heartbeats;
 use super::outgoing::{Outgoing, Unsent};
 use super::wire::{self, Address, Refusal, kind};
 use super::{Fence, Host, Image, InSync, LeaderId, LogId, LogStore, Quarantine, Snapshot, Types, Vote};
+use crate::log_format::LogFormat;
 use base_kv_api::{RangeId, ReplicaId};
 use base_rpc::{CallError, CallFuture, Lane, Mesh, Service};
 use base_types::NodeId;
 use base_types::wire::{Reader, WireError};
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use futures_util::Stream;
 use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
@@ -51,6 +52,7 @@ pub(crate) struct SharedNetwork {
     pub(crate) outgoing: Outgoing,
     pub(crate) catch_up: CatchUpRate,
     pub(crate) quarantine: Quarantine,
+    pub(crate) log_format: Arc<LogFormat>,
     /// Time limit for an append request, including the fsync on the other node.
     pub(crate) append_deadline: Duration,
 }
@@ -103,6 +105,12 @@ impl Failed {
 }
 
 impl SharedNetwork {
+    /// Finishes a message that only a node may accept which has sealed its data directory for the log format of this
+    /// node. Any other node could skip log entries that it can't read, or pass them on to a node that does (P9).
+    pub(crate) fn for_readers(&self, message: BytesMut) -> Bytes {
+        wire::with_format(self.log_format.writes(), message)
+    }
+
     /// Sends a request to a node. Returns the content of the reply, or an error if the node refused the request.
     pub(crate) async fn ask(
         &self,
@@ -158,9 +166,10 @@ impl Peer {
         Ok(&self.peers.network)
     }
 
-    async fn ask(&self, body: Bytes, option: &RPCOption) -> Result<Reader, RPCError<Types>> {
+    async fn ask(&self, body: BytesMut, option: &RPCOption) -> Result<Reader, RPCError<Types>> {
+        let network = self.network()?;
         // openraft leaves it to the network to enforce the time limit.
-        let asked = self.network()?.ask(self.node, Lane::Raft, Service::RAFT, body, option.hard_ttl());
+        let asked = network.ask(self.node, Lane::Raft, Service::RAFT, network.for_readers(body), option.hard_ttl());
         asked.await.map_err(|failed| failed.rpc())
     }
 }
@@ -174,7 +183,7 @@ impl RaftNetworkV2<Types> for Peer {
         option: RPCOption,
     ) -> Result<AppendResult<Types>, RPCError<Types>> {
         let (prev, last) = (request.prev_log_id, last_of(&request));
-        let r = self.ask(wire::append_request(&self.address, &request).freeze(), &option).await?;
+        let r = self.ask(wire::append_request(&self.address, &request), &option).await?;
         wire::read_append_reply(r, prev, last).map_err(|error| Failed::from(error).rpc())
     }
 
@@ -218,7 +227,7 @@ impl RaftNetworkV2<Types> for Peer {
         request: VoteRequest<Types>,
         option: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
-        let r = self.ask(wire::vote_request(&self.address, kind::VOTE, &request).freeze(), &option).await?;
+        let r = self.ask(wire::vote_request(&self.address, kind::VOTE, &request), &option).await?;
         wire::read_vote_reply(r).map_err(|error| Failed::from(error).rpc())
     }
 
@@ -228,7 +237,7 @@ impl RaftNetworkV2<Types> for Peer {
         request: VoteRequest<Types>,
         option: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
-        let r = self.ask(wire::vote_request(&self.address, kind::PRE_VOTE, &request).freeze(), &option).await?;
+        let r = self.ask(wire::vote_request(&self.address, kind::PRE_VOTE, &request), &option).await?;
         wire::read_vote_reply(r).map_err(|error| Failed::from(error).rpc())
     }
 
@@ -270,7 +279,7 @@ impl RaftNetworkV2<Types> for Peer {
         request: TransferLeaderRequest<Types>,
         option: RPCOption,
     ) -> Result<TransferLeaderResponse<Types>, RPCError<Types>> {
-        let r = self.ask(wire::transfer_request(&self.address, &request).freeze(), &option).await?;
+        let r = self.ask(wire::transfer_request(&self.address, &request), &option).await?;
         wire::read_transfer_reply(r).map_err(|error| Failed::from(error).rpc())
     }
 }
@@ -322,9 +331,9 @@ impl<S> Pipeline<S> {
 
     fn send(&mut self, request: &AppendEntriesRequest<Types>) {
         self.leader = Some(request.vote.leader_id);
-        let body = wire::append_request(&self.address, request).freeze();
-        let bytes = body.len();
         let network = &self.network;
+        let body = network.for_readers(wire::append_request(&self.address, request));
+        let bytes = body.len();
         let reply = if self.fence.is_closed() {
             Box::pin(std::future::ready(Err(CallError::Refused { to: self.node })))
         } else if let Some(wait) = self.heartbeat {
@@ -451,6 +460,7 @@ mod tests {
             outgoing: Outgoing::default(),
             catch_up: CatchUpRate::default(),
             quarantine: Quarantine::default(),
+            log_format: Arc::new(LogFormat::new(None)),
             append_deadline: Duration::from_secs(60),
         };
         let disk: Arc<dyn Engine> = Arc::new(MemEngine::default());

@@ -94,7 +94,7 @@ impl Peer {
             let upto = entries.last().map_or(prev, |entry: &Entry| entry.log_id);
             let request =
                 AppendEntriesRequest { vote: *vote, prev_log_id: Some(prev), entries, leader_commit: Some(upto) };
-            let body = wire::append_request(&self.address, &request).freeze();
+            let body = network.for_readers(wire::append_request(&self.address, &request));
             let reply = network.ask(self.node, Lane::Raft, Service::RAFT, body, ROOM_DEADLINE).await?;
             if !wire::read_append_reply(reply, Some(prev), Some(upto))?.is_ok_and(|matched| matched == Some(upto)) {
                 break;

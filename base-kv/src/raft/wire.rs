@@ -5,7 +5,7 @@ use super::codec::{leader, membership, membership_bytes, put_replica};
 use super::codec::{put_leader, put_log_id, put_vote, read_log_id, read_vote, replica};
 use super::log_writer::{BLANK, MEMBERSHIP, NORMAL};
 use super::{Entry, LogId, Proposal, Types, Vote};
-use base_kv_api::{RangeId, ReplicaId};
+use base_kv_api::{NEWEST_LOG_FORMAT, RangeId, ReplicaId};
 use base_region::Term;
 use base_types::NodeId;
 use base_types::wire::{Reader, WireError, put_prefixed, put_varint};
@@ -25,7 +25,10 @@ pub(crate) struct Address {
     pub(crate) to: ReplicaId,
 }
 
+/// First byte of a message, unless [`with_format`] has replaced it.
 const VERSION: u8 = 1;
+/// Oldest log format that messages name. Releases up to 0.3.0 drop such messages.
+const NAMED_FORMAT: u32 = 5;
 const ADDRESS: usize = 2 + 3 * 8 + 2 * 16;
 
 pub(crate) mod kind {
@@ -127,11 +130,25 @@ pub(crate) fn read_term(r: &mut Reader) -> Result<Term, WireError> {
     Ok(Term { number: r.u64()?, id: r.u64()? })
 }
 
+/// Names the log format of the sender in a message.
+pub(crate) fn with_format(format: u32, mut message: BytesMut) -> Bytes {
+    if let Some(first) = message.first_mut().filter(|_| format >= NAMED_FORMAT) {
+        *first = u8::try_from(format).unwrap_or(u8::MAX);
+    }
+    message.freeze()
+}
+
+/// Returns the log format that a message names, if any.
+pub(crate) fn format_of(message: &[u8]) -> Option<u32> {
+    message.first().map(|first| u32::from(*first)).filter(|format| *format >= NAMED_FORMAT)
+}
+
 /// Splits a message into its kind and the rest.
 pub(crate) fn opened(message: Bytes) -> Result<(u8, Reader), WireError> {
+    let is_readable = format_of(&message).is_some_and(|format| format <= NEWEST_LOG_FORMAT);
     let mut r = Reader::new(message);
     match r.u8()? {
-        VERSION => Ok((r.u8()?, r)),
+        first if first == VERSION || is_readable => Ok((r.u8()?, r)),
         other => Err(WireError::UnknownFormat(other)),
     }
 }

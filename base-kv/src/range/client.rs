@@ -1,6 +1,7 @@
 //! Client of a range: through it, the code of a store (such as the persistent sessions) sends commands and reads data.
 //! The client keeps the waiting commands while the replica on this node is replaced by another one.
 
+use super::outlasting::Outlasting;
 use super::proposer;
 use super::queue::{Limits, Queue};
 use super::reads::Reads;
@@ -13,7 +14,6 @@ use crate::raft::wire::{Address, kind};
 use crate::raft::{OutcomeReceiver, SharedCoproc};
 use base_kv_api::{MutateError, MutateFuture, OLDEST_LOG_FORMAT, RangeId};
 use base_types::Chain;
-use base_types::wire::Reader;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
@@ -77,11 +77,13 @@ impl Client {
         client
     }
 
-    /// Returns the replies of the other nodes that work in a Raft group that outlasts `recovered`.
-    pub(crate) async fn ask_outlasting(&self, recovered: RangeId) -> Vec<Reader> {
+    /// Returns the Raft groups that outlast `recovered`, once for each other node that works in one.
+    ///
+    /// One member's answer is enough, as it is for a quarantine. The leader may have joined after the recovery.
+    pub(crate) async fn ask_outlasting(&self, recovered: RangeId) -> Vec<Outlasting> {
         let ask = |node| self.shared.ask_outlasts(node, recovered);
         let asked: Vec<_> = self.shared.network.mesh.others().into_iter().map(ask).collect();
-        join_all(asked).await.into_iter().flatten().collect()
+        join_all(asked).await.into_iter().flatten().flatten().collect()
     }
 
     /// Returns the current replica on this node, if there is one.

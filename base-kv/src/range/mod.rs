@@ -8,6 +8,7 @@ mod follow;
 mod growth;
 mod majority_clock;
 mod merge;
+mod outlasting;
 mod proposer;
 mod purge;
 mod queue;
@@ -22,6 +23,7 @@ mod suspend;
 mod winning_lineage;
 
 pub(crate) use client::Client;
+pub(crate) use outlasting::Outlasting;
 pub use remote::RangeMembers;
 pub(crate) use replica::{Phase, Replica, Shared, Start};
 pub(crate) use requests::AppendReply;

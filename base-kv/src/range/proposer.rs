@@ -251,9 +251,8 @@ impl<'a> Proposer<'a> {
                 let address = Address { range: self.replica.range, from: self.replica.id, to: leader };
                 let mut body = address.head(kind::PROPOSE, proposal.0.len());
                 body.put_slice(&proposal.0);
-                let deadline = self.client.shared.config.deadline;
-                let call = self.client.shared.network.call_leader(node, body.freeze(), deadline);
-                self.calls.push(call);
+                let (network, deadline) = (&self.client.shared.network, self.client.shared.config.deadline);
+                self.calls.push(network.call_leader(node, network.for_readers(body), deadline));
             }
         }
     }

@@ -118,7 +118,7 @@ impl<'a> RemoteProposer<'a> {
         let shared = &self.client.shared;
         let mut body = head(shared, leader, kind::PROPOSE, proposal.0.len());
         proposal.put_remote(&mut body);
-        let call = shared.network.call_leader(leader.node, body.freeze(), shared.config.deadline);
+        let call = shared.network.call_leader(leader.node, shared.network.for_readers(body), shared.config.deadline);
         self.answers.push_back(call.map(move |called| (leader, origin, called)).boxed());
     }
 

@@ -5,6 +5,7 @@ use super::election_timer::ElectionTimer;
 use super::follow::follow;
 use super::growth::Growth;
 use super::majority_clock::MajorityClock;
+use super::outlasting::OlderReplicas;
 use super::purge::purge;
 use super::requests::RequestQueues;
 use super::winning_lineage::Notice;
@@ -13,9 +14,8 @@ use crate::config::{AckPolicy, KvConfig};
 use crate::engine::Engine;
 use crate::log_format::LogFormat;
 use crate::off_thread::off_thread;
-use crate::raft::wire::{Address, kind};
 use crate::raft::{
-    Failed, Fence, FullDisk, Host, InSync, Incoming, LogId, LogStore, LogWriter, Machine, MachineLimits, OLDER_COPY,
+    Fence, FullDisk, Host, InSync, Incoming, LogId, LogStore, LogWriter, Machine, MachineLimits, OLDER_COPY,
     OutcomeReceiver, Peers, Progress, Promise, Raft, SharedCoproc, SharedNetwork, Slot, StateMachine, StoredMembership,
     Vote,
 };
@@ -23,8 +23,6 @@ use crate::space::Space;
 use crate::stats::{KvObserver, RangeStats, Role};
 use base_kv_api::balance::ReplicaView;
 use base_kv_api::{KvError, MutateError, RangeId, ReplicaId};
-use base_rpc::{Lane, Service};
-use base_types::wire::Reader;
 use base_types::{Clock, NodeId, WallMs};
 use futures_util::future::BoxFuture;
 use openraft::async_runtime::watch::WatchReceiver;
@@ -125,6 +123,7 @@ pub(crate) struct Shared {
     pub(crate) space: Arc<Space>,
     pub(crate) network: Arc<SharedNetwork>,
     pub(crate) log_format: Arc<LogFormat>,
+    pub(crate) older_replicas: Arc<OlderReplicas>,
     /// Counter that increases with every change that matters to balancers.
     pub(crate) changes: watch::Sender<u64>,
 }
@@ -132,13 +131,6 @@ pub(crate) struct Shared {
 impl Shared {
     pub(crate) fn changed(&self) {
         self.changes.send_modify(|count| *count += 1);
-    }
-
-    /// Asks a node whether it works in a Raft group that outlasts `recovered`. It refuses the request if it does not.
-    pub(crate) async fn ask_outlasts(&self, node: NodeId, recovered: RangeId) -> Result<Reader, Failed> {
-        let nobody = ReplicaId::default();
-        let body = Address { range: recovered, from: nobody, to: nobody }.head(kind::OUTLASTS, 0).freeze();
-        self.network.ask(node, Lane::Raft, Service::REPLICA, body, self.config.stretch(READ_WAIT)).await
     }
 
     /// Returns the free and the needed space on the disk, if the disk is full.

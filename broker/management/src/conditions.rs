@@ -235,7 +235,7 @@ conditions! {
     Quarantine "quarantine" =>
         row("quarantine", Critical, Node, "this node serves no client until it has undone a mistaken recovery")
         .blocks(&[Ready])
-        .remedy("If that takes more than a few seconds, check the node's connections to the other nodes");
+        .remedy("If that lasts, check the node's connections, stop evicted nodes, and upgrade older ones");
     StoreUnready "store_unready" => row("store", Warning, Local, "this node can't use a store")
         .blocks(&[Ready])
         .alert("HermodNotReady");

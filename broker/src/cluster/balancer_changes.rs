@@ -6,7 +6,6 @@ use serde_json::{Map, Value, json};
 use std::path::Path;
 use std::sync::Arc;
 use tokio::sync::watch;
-use tokio_util::sync::CancellationToken;
 use tracing::info;
 
 /// Maximum number of balancers with changed settings. The three stores together have far fewer balancers.
@@ -65,9 +64,8 @@ impl BalancerChanges {
         self.0.entries()
     }
 
-    /// Adopts newer settings of other nodes, until `stop` is cancelled.
-    pub(crate) async fn run(self: Arc<Self>, stop: CancellationToken) {
-        Arc::clone(&self.0).run(stop).await;
+    pub(super) fn settings(&self) -> Arc<SharedSettings> {
+        Arc::clone(&self.0)
     }
 
     /// Changes a balancer of a store on all live nodes. The value null restores the configured value of an option.

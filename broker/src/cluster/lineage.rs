@@ -6,13 +6,15 @@
 //!
 //! Releases up to 0.3.0 know only origins: they adopt the earliest one that they see, and delete their own settings.
 //! So a node never creates an origin, and hides its settings from these releases unless they run in its own cluster.
-//! Once it has switched to the tables, it takes no settings from them, because they accept removed API tokens.
+//! Once its cluster has switched to the tables, it takes no settings from nodes that the switch has left out, because
+//! these accept removed API tokens.
 
 use super::shared_settings::{millis, now_millis};
 use super::{STORES, facts, log_format};
 use base_cluster::{Cluster, Joined};
 use base_kv::Host;
 use base_types::{NodeId, NodeRun};
+use metadata_store::LOG_FORMAT;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -40,7 +42,7 @@ pub(super) struct Peer {
     /// For a release that knows no lineages, it has the lineage of the node's replica.
     stamp: Stamp,
     knows_lineages: bool,
-    /// It runs a release that knows no lineages, and this node has switched to the tables.
+    /// The cluster has switched to the tables without it.
     is_outdated: bool,
 }
 
@@ -77,8 +79,8 @@ pub(super) struct Lineages {
     /// The lineages that other live nodes have.
     live: BTreeSet<u64>,
     has_joined: bool,
-    /// This node writes the format of the Raft log that has the tables.
-    has_switched: bool,
+    /// The nodes without which the cluster has switched to the format of the Raft log that has the tables.
+    outdated: BTreeSet<NodeId>,
     /// Time at which this process began to look for other nodes, in milliseconds since 1970.
     started: u64,
 }
@@ -94,8 +96,11 @@ impl Lineages {
         let others: BTreeMap<NodeId, u64> = others.collect();
         let live = members.live_peers().filter_map(|member| others.get(&member.run.node).copied()).collect();
         let has_joined = !matches!(*cluster.joined().borrow(), Joined::Looking { .. });
-        let has_switched = log_format::published(&facts, me).writes >= metadata_store::LOG_FORMAT;
-        Self { at_start, own, others, live, has_joined, has_switched, started: millis(cluster.started()) }
+        let formats = |node| log_format::published(&facts, node);
+        let has_switched = formats(me).writes >= LOG_FORMAT || log_format::written_by_peers(cluster) >= LOG_FORMAT;
+        let nodes = facts.iter().map(|node| node.run().node);
+        let outdated = nodes.filter(|node| has_switched && formats(*node).sealed < LOG_FORMAT).collect();
+        Self { at_start, own, others, live, has_joined, outdated, started: millis(cluster.started()) }
     }
 
     #[cfg(test)]
@@ -106,7 +111,7 @@ impl Lineages {
     /// Describes a node that shares settings with this stamp.
     pub(super) fn peer(&self, node: NodeId, stamp: Stamp, knows_lineages: bool) -> Peer {
         let lineage = if knows_lineages { stamp.lineage } else { self.others.get(&node).copied() };
-        Peer { stamp: Stamp { lineage, ..stamp }, knows_lineages, is_outdated: self.has_switched && !knows_lineages }
+        Peer { stamp: Stamp { lineage, ..stamp }, knows_lineages, is_outdated: self.outdated.contains(&node) }
     }
 
     /// Returns the lineage of this node, which was `before` so far. A node without a replica takes that of the live
@@ -269,7 +274,7 @@ mod tests {
     fn lineages(own: Option<u64>, live: &[u64]) -> Lineages {
         let others = (1..).map(NodeId).zip(live.iter().copied()).collect();
         let live = live.iter().copied().collect();
-        Lineages { at_start: own, own, others, live, has_joined: true, has_switched: false, started: STARTED }
+        Lineages { at_start: own, own, others, live, has_joined: true, outdated: BTreeSet::new(), started: STARTED }
     }
 
     #[test]
@@ -300,16 +305,17 @@ mod tests {
     }
 
     #[test]
-    fn a_node_takes_settings_from_an_earlier_release_only_until_the_switch() {
+    fn a_node_takes_no_settings_from_nodes_that_the_switch_has_left_out() {
         let own = stamp(Some(REAL), Some(500));
         let owner = Owner::new(own, true);
-        let adopted = |has_switched| {
-            let lineages = Lineages { has_switched, ..lineages(Some(REAL), &[REAL]) };
+        let adopted = |outdated: &[u64]| {
+            let outdated = outdated.iter().copied().map(NodeId).collect();
+            let lineages = Lineages { outdated, ..lineages(Some(REAL), &[REAL]) };
             // Only the first node has a replica.
-            let peers = [(1, false), (2, false), (2, true)];
+            let peers = [(1, false), (2, false), (3, true), (4, true)];
             peers.map(|(node, is_upgraded)| owner.shares_with(&lineages.peer(NodeId(node), own, is_upgraded)))
         };
-        assert_eq!([adopted(false), adopted(true)], [[true, true, true], [false, false, true]]);
+        assert_eq!([adopted(&[]), adopted(&[1, 2, 3])], [[true; 4], [false, false, false, true]]);
     }
 
     #[test]

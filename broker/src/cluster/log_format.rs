@@ -12,15 +12,18 @@
 //! Nodes of release 0.0.0 can't read the oldest format that this release writes. So a node stores nothing, and accepts
 //! no clients, until it knows that all nodes run a later release.
 
+use super::STORES;
 use super::facts::{ABOUT, LOG_FORMAT, LogFormats, decode_replicas, replicas_key};
 use super::known_nodes::LastSeen;
 use super::lineage::STORE;
+use super::shared_settings::SharedSettings;
 use super::status::Status;
 use base_cluster::{Cluster, Facts, Members};
 use base_kv::{Host, LogFormat, OpenError};
 use base_kv_api::balance::RegionState;
 use base_kv_api::{NEWEST_LOG_FORMAT, OLDEST_LOG_FORMAT, RangeId};
 use base_types::NodeId;
+use futures_util::future::join_all;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -87,7 +90,8 @@ fn next(me: LogFormats, others: &[LogFormats], written: u32) -> Option<Step> {
 }
 
 /// Takes the steps towards the newest format of the Raft log, and warns of nodes that run release 0.0.0, until `stop`.
-pub(super) async fn run(status: Arc<Status>, stop: CancellationToken) {
+/// `settings` are those that stay in gossip after the switch.
+pub(super) async fn run(status: Arc<Status>, settings: [Arc<SharedSettings>; 2], stop: CancellationToken) {
     let (cluster, format) = (&status.cluster, status.host.log_format());
     let (mut members, mut facts) = (cluster.members(), cluster.facts());
     let mut known = BTreeSet::new();
@@ -96,8 +100,13 @@ pub(super) async fn run(status: Arc<Status>, stop: CancellationToken) {
         for node in found.into_iter().filter(|node| known.insert(*node)) {
             warn!(%node, "{}", of_first_release(&status.name_of(node)));
         }
+        note_older_replicas(&status);
         let is_done = format.writes() == NEWEST_LOG_FORMAT;
         if !is_done && let Some(step) = next_step(&status) {
+            // The switch has left this node out, so it may have accepted changes from API tokens that were removed.
+            if matches!(step, Step::Seal(to) if to <= written_by_peers(cluster)) {
+                join_all(settings.iter().map(|settings| settings.replace_with_shared())).await;
+            }
             match take(format, step).await {
                 Ok(()) => publish(cluster, &status.host),
                 Err(error) => {
@@ -117,6 +126,21 @@ pub(super) async fn run(status: Arc<Status>, stop: CancellationToken) {
             _ = members.changed(), if !is_done => {}
             _ = facts.changed(), if !is_done => {}
             () = sleep(LOOK_AGAIN) => {}
+        }
+    }
+}
+
+/// Passes the replicas of the nodes with an older release to the host, which keeps them longer than gossip does.
+fn note_older_replicas(status: &Status) {
+    let facts = status.cluster.facts().borrow().clone();
+    for node in facts.iter().map(|node| node.run().node).filter(|node| facts.get(*node, LOG_FORMAT).is_some()) {
+        let replicas = |store| decode_replicas(facts.get(node, &replicas_key(store))?.clone()).ok();
+        let is_older = published(&facts, node).reads < NEWEST_LOG_FORMAT;
+        if !is_older {
+            status.host.set_older_replicas(node, None);
+        } else if let Some(replicas) = STORES.into_iter().map(replicas).collect::<Option<Vec<_>>>() {
+            let ids = replicas.iter().flatten().map(|it| (it.range, it.replica));
+            status.host.set_older_replicas(node, Some(ids.collect()));
         }
     }
 }
@@ -179,12 +203,18 @@ fn written_by_all(own: Option<RangeId>, peers: impl IntoIterator<Item = (RangeId
     newest.into_values().min().filter(|_| sees_own).unwrap_or(0)
 }
 
-fn next_step(status: &Status) -> Option<Step> {
-    let (members, facts) = (status.cluster.members().borrow().clone(), status.cluster.facts().borrow().clone());
+/// Returns the result of [`written_by_all`] for the live peers of this node.
+pub(super) fn written_by_peers(cluster: &Cluster) -> u32 {
+    let (members, facts) = (cluster.members().borrow().clone(), cluster.facts().borrow().clone());
     let history = |node| Some(decode_replicas(facts.get(node, &replicas_key(STORE))?.clone()).ok()?.first()?.range);
     let peers = members.live_peers().map(|member| member.run.node);
     let peers = peers.filter_map(|node| Some((history(node)?, published(&facts, node).writes)));
-    let written = written_by_all(history(members.me), peers);
+    written_by_all(history(members.me), peers)
+}
+
+fn next_step(status: &Status) -> Option<Step> {
+    let written = written_by_peers(&status.cluster);
+    let (members, facts) = (status.cluster.members().borrow().clone(), status.cluster.facts().borrow().clone());
     let (readers, are_all_known) = readers(status, &members, &facts);
     let others = if are_all_known { readers.into_values().collect() } else { vec![LogFormats::default()] };
     next(own(status.host.log_format()), &others, written)

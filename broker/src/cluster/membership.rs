@@ -69,7 +69,7 @@ impl Membership {
             Ok((store, settings, controller))
         });
         let balancers = balancers.into_iter().collect::<Result<Vec<_>, JoinError>>()?;
-        service("balancer settings", stop, Arc::clone(&balancer_changes).run(stop.clone()));
+        service("balancer settings", stop, balancer_changes.settings().run(stop.clone()));
 
         let known_nodes_file = KnownNodesFile::open(&config.data_dir);
         let known_nodes = known_nodes_file.nodes().clone();
@@ -97,6 +97,7 @@ impl Membership {
             calendar: Arc::new(SystemClock),
             region: config.cluster.labels.all().get(REGION).cloned(),
         });
+        let settings = [balancer_changes.settings(), Arc::clone(&region)];
         let active_region = Arc::new(ActiveRegion::new(agent.map_err(JoinError::Regions)?, region));
         let surroundings = Surroundings {
             host: Arc::clone(host),
@@ -134,7 +135,7 @@ impl Membership {
             active_region,
             started: tokio::time::Instant::now(),
         });
-        service("log format", stop, log_format::run(Arc::clone(&status), stop.clone()));
+        service("log format", stop, log_format::run(Arc::clone(&status), settings, stop.clone()));
         let about = parking_lot::Mutex::default();
         let (rpc, cluster) = (Arc::clone(rpc), gossip.clone());
         Ok(Arc::new(Self { rpc, cluster, status, balancer_changes, about, draining }))

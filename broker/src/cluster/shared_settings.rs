@@ -72,6 +72,13 @@ impl Settings {
     }
 }
 
+/// Fate of this node's settings when it adopts those of other nodes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Own {
+    Kept,
+    Discarded,
+}
+
 /// Reason why a changed setting is not in force on all nodes.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum AgreeError {
@@ -219,7 +226,7 @@ impl SharedSettings {
             let now = (shared, Lineages::of(cluster));
             // Other values change several times a second, and decoding thousands of bans takes milliseconds.
             if seen.as_ref() != Some(&now) {
-                self.adopt_shared(&now.0, &now.1).await;
+                self.adopt_shared(&now.0, &now.1, Own::Kept).await;
                 seen = Some(now);
             }
             tokio::select! {
@@ -233,9 +240,18 @@ impl SharedSettings {
 
     /// Adopts the newer settings that gossip has brought so far.
     pub(crate) async fn catch_up(&self) {
+        self.adopt_now(Own::Kept).await;
+    }
+
+    /// Like [`Self::catch_up`], but also discards the settings that only this node has.
+    pub(super) async fn replace_with_shared(&self) {
+        self.adopt_now(Own::Discarded).await;
+    }
+
+    async fn adopt_now(&self, own: Own) {
         let Some(cluster) = &self.cluster else { return };
         let shared = self.shared_by_others(&cluster.facts().borrow());
-        self.adopt_shared(&shared, &Lineages::of(cluster)).await;
+        self.adopt_shared(&shared, &Lineages::of(cluster), own).await;
     }
 
     fn shared_by_others(&self, facts: &Facts) -> Vec<(NodeId, Bytes)> {
@@ -243,9 +259,9 @@ impl SharedSettings {
         others.filter_map(|node| Some((node.run().node, node.get(self.name)?.clone()))).collect()
     }
 
-    async fn adopt_shared(&self, shared: &[(NodeId, Bytes)], lineages: &Lineages) {
+    async fn adopt_shared(&self, shared: &[(NodeId, Bytes)], lineages: &Lineages, own: Own) {
         let others = shared.iter().filter_map(|(node, bytes)| Some((*node, decode(bytes)?))).collect();
-        if let Err(error) = self.adopt(others, lineages).await {
+        if let Err(error) = self.adopt(others, lineages, own).await {
             warn!(
                 %error,
                 "this node can't store changed {}, so it has the old ones if it restarts without other nodes; check \
@@ -256,14 +272,24 @@ impl SharedSettings {
     }
 
     /// Follows the lineage of this node, and adopts newer settings from those of `others` that have the same one.
-    async fn adopt(&self, others: Vec<(NodeId, Settings)>, lineages: &Lineages) -> Result<(), AgreeError> {
+    async fn adopt(&self, others: Vec<(NodeId, Settings)>, lineages: &Lineages, own: Own) -> Result<(), AgreeError> {
         self.change(|entries, owner, now| {
             let peers: Vec<Peer> = others.iter().map(|(node, settings)| settings.peer(*node, lineages)).collect();
             if owner.follow(lineages, &peers, || !entries.is_empty()) {
                 entries.clear();
             }
+            let discarded = if own == Own::Discarded { std::mem::take(entries) } else { Entries::new() };
             let same = others.into_iter().zip(peers).filter(|(_, peer)| owner.shares_with(peer));
             merge(entries, same.flat_map(|((_, settings), _)| settings.entries), now);
+            for (key, entry) in discarded {
+                if entries.get(&key).is_none_or(|adopted| adopted.version < entry.version) {
+                    warn!(
+                        "discarded the change of {key:?} in the {}, because the upgrade went on without this node; \
+                         repeat it if it is still wanted",
+                        self.name
+                    );
+                }
+            }
         })
         .await
     }
@@ -437,7 +463,7 @@ mod tests {
     async fn meet(settings: &SharedSettings, [mine, theirs]: [u64; 2], key: &str, value: Value, at: u64) {
         let entries = Entries::from([(key.to_owned(), Entry { value, version: (at, NodeId(1)) })]);
         let other = Settings { entries, stamp: Stamp { lineage: Some(theirs), origin: None }, knows_lineages: true };
-        settings.adopt(vec![(NodeId(1), other)], &Lineages::with_replica(mine)).await.unwrap();
+        settings.adopt(vec![(NodeId(1), other)], &Lineages::with_replica(mine), Own::Kept).await.unwrap();
     }
 
     #[test]
@@ -468,6 +494,18 @@ mod tests {
         meet(&settings, [7, 7], "a", json!(1), 5).await;
         let again = alone(folder.path());
         assert_eq!((again.get("a").value, again.get("c").value), (Value::Null, json!(3)));
+    }
+
+    #[tokio::test]
+    async fn a_node_that_the_upgrade_has_left_out_keeps_only_the_settings_of_the_others() {
+        let folder = tempfile::tempdir().unwrap();
+        let settings = alone(folder.path());
+        meet(&settings, [7, 7], "shared", json!(1), 5).await;
+        let theirs = decode(&std::fs::read(file("bans", folder.path())).unwrap()).unwrap();
+        settings.set_all(vec![("shared".into(), json!(2)), ("own".into(), json!(3))]).await.unwrap();
+        settings.adopt(vec![(NodeId(1), theirs)], &Lineages::with_replica(7), Own::Discarded).await.unwrap();
+        let again = alone(folder.path());
+        assert_eq!((again.get("shared").value, again.get("own").value), (json!(1), Value::Null));
     }
 
     #[tokio::test]
