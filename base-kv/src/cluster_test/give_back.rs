@@ -7,7 +7,7 @@ use base_kv_api::balance::{Command, ReplicaView};
 use base_kv_api::{MutateError, RangeClient, RangeId};
 use bytes::Bytes;
 use std::time::Duration;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 /// The node that recovers the ranges.
 const CUT: usize = 2;
@@ -238,7 +238,9 @@ async fn a_quarantine_ends_when_the_old_group_stops_working() {
     assert!(cluster.stats(CUT).unwrap().unready.is_some());
     // `inbox` keeps its majority, and the old Raft group of `dist` does not.
     cluster.kill(1).await;
+    let killed = Instant::now();
     until("the quarantine ends", || !is_held(&cluster)).await;
+    assert!(killed.elapsed() > Duration::from_secs(15), "the old group would still have won after a restart");
     until("node 2 is ready", || cluster.stats(CUT).unwrap().unready.is_none()).await;
     assert_eq!(stored_after_return(&cluster).await, [1, 3]);
     assert_eq!(range(&cluster, CUT, "dist").id(), Some(dist.later));

@@ -262,6 +262,43 @@ async fn a_majority_that_worked_all_the_time_keeps_its_lineage_and_the_other_one
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_majority_outlasts_a_recovery_although_its_nodes_restart_one_after_the_other() {
+    let mut cluster = Cluster::of(3).await;
+    cluster.grow().await;
+    cluster.isolate(2);
+    let later = recover(&cluster, 2).await.after;
+    for node in [0, 1, 0, 1] {
+        cluster.kill(node).await;
+        until("the majority is interrupted", || cluster.view(1 - node).working_since.is_none()).await;
+        cluster.start(node).await;
+        until("the restarted replica outlasts the recovery", || cluster.view(node).outlasts(later)).await;
+    }
+    cluster.shutdown().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_restarted_voter_joins_no_mistaken_recovery_while_its_group_elects_a_leader() {
+    let mut cluster = Cluster::of(3).await;
+    cluster.grow().await;
+    cluster.isolate(2);
+    let later = recover(&cluster, 2).await.after;
+    cluster.kill(0).await;
+    // Without Raft messages, the election can't end.
+    (0..2).for_each(|node| cluster.downgrade(node, &[1 - node]));
+    until("the majority is interrupted", || cluster.view(1).working_since.is_none()).await;
+    cluster.hub.heal();
+    cluster.start(0).await;
+    for _ in 0..20 {
+        let refused = cluster.order(&[2], adding(later, 0)).await;
+        assert!(matches!(refused, Err(ExecuteError::Node { .. })), "{refused:?}");
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+    (0..2).for_each(|node| cluster.downgrade(node, &[]));
+    until("the restarted replica outlasts the recovery", || cluster.view(0).outlasts(later)).await;
+    cluster.shutdown().await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_promoted_learner_wins_against_a_majority_that_worked_all_the_time() {
     let (mut cluster, standby) = (Cluster::of(4).await, 3);
     cluster.grow_among(&[0, 1, 2]).await;

@@ -123,6 +123,14 @@ pub(super) async fn ask_members(
     answers
 }
 
+/// Returns whether another member says that the Raft group of a replica outlasts `later`. A replica that has restarted
+/// can't know that itself until the group works again.
+pub(super) async fn members_outlast(network: &SharedNetwork, replica: &Replica, later: RangeId) -> bool {
+    let answers = ask_members(network, replica, None).await;
+    let since = answers.iter().filter_map(|answer| answer.standing()?.working_since).min();
+    !is_deserted(replica, &answers) && replica.range.outlasts(since, later)
+}
+
 /// Asks the nodes without a member of a replica's range whether they have the range in another Raft group, if the
 /// replica has not met a working majority since its start. They answer like learners. A new replica also gets the
 /// answers of the members in this way.

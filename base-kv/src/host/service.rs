@@ -1,5 +1,6 @@
 //! Handles requests of other nodes to the replicas on this node.
 
+use super::epoch::members_outlast;
 use super::notes::{Note, Origin};
 use super::record::{Record, State};
 use super::retire::{read_proof, removed};
@@ -352,6 +353,11 @@ impl Inner {
             .ok_or_else(|| failed(format!("this node has no coprocessor for range {} of {store}", address.range.id)))?;
         if let Some(continuing) = self.outlasting(&client, address.range).await {
             return Err(Refusal::OtherRange(continuing));
+        }
+        if let Some(replica) = client.replica().filter(|replica| address.range.succeeds(&replica.range))
+            && members_outlast(&self.shared.network, &replica, address.range).await
+        {
+            return Err(Refusal::OtherRange(replica.range));
         }
         let mut slots = self.slots.lock().await;
         if slots.closed {

@@ -59,7 +59,7 @@ pub(crate) use network::{Failed, Peers, SharedNetwork};
 pub(crate) use outgoing::{Outgoing, has_room, read_announced};
 pub(crate) use proposal::{Gathering, Origin, Proposal};
 pub(crate) use proposers::{Last, Proposers, Verdict};
-pub(crate) use quarantine::{Inquiry, Quarantine};
+pub(crate) use quarantine::{BREAK, Inquiry, Quarantine};
 pub(crate) use state_machine::StateMachine;
 
 use base_kv_api::ReplicaId;

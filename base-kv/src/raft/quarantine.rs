@@ -14,8 +14,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Time for which the answer counts that an old Raft group works. The group does not say so during an election.
-const ANSWER_HOLDS: Duration = Duration::from_secs(5);
+/// Time without a majority that counts as a break. An election is shorter, and so is the restart of a node that the
+/// majority needs. An old Raft group can still win for so long after the last answer that it works.
+pub(crate) const BREAK: Duration = Duration::from_secs(20);
 
 /// Decides whether this node may use its ranges, and on which other nodes.
 #[derive(Default)]
@@ -75,7 +76,7 @@ impl Quarantine {
         let mut state = self.0.write();
         let was_in_quarantine = !state.outlasted.is_empty();
         state.recovered.retain(|range| is_running(*range));
-        state.outlasted.retain(|range, at| is_running(*range) && at.elapsed() < ANSWER_HOLDS);
+        state.outlasted.retain(|range, at| is_running(*range) && at.elapsed() < BREAK);
         if was_in_quarantine && state.outlasted.is_empty() {
             tracing::info!(
                 "the quarantine of this node ends: its recoveries are undone, or no reachable node works in an old Raft group"

@@ -257,7 +257,8 @@ impl Replica {
             _ => {}
         }
         let has_new_members = self.election_timer.lock().has_new_members;
-        (fenced || has_new_members || !self.is_informed() || self.majority_clock.is_behind())
+        let lacks_history = state != ServerState::Leader && self.is_working() && !self.majority_clock.is_confirmed();
+        (fenced || has_new_members || lacks_history || !self.is_informed() || self.majority_clock.is_behind())
             && self.inquires(INQUIRE_AGAIN)
     }
 

@@ -4,16 +4,13 @@
 //! break since before the recovery, the old group continues, and the recovery is undone. For this decision, each
 //! replica measures since when the majority has worked.
 
+use crate::raft::BREAK;
 use base_kv_api::ReplicaId;
 use base_types::WallMs;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tokio::time::Instant;
-
-/// Time without a majority that counts as a break. An election is shorter, and so is the restart of a node that the
-/// majority needs.
-const BREAK: Duration = Duration::from_secs(20);
 
 /// Length of a pause of this process after which the other nodes, or an operator, may have concluded that the process
 /// will not return, and may have continued the range without it.
@@ -60,11 +57,17 @@ const SKEW: u64 = 1_000;
 struct Period {
     since: WallMs,
     until: Instant,
+    /// Another member has said since when the majority has worked.
+    is_confirmed: bool,
 }
 
 impl Period {
     fn lasts(&self, now: Instant) -> bool {
         now.saturating_duration_since(self.until) < BREAK
+    }
+
+    fn confirm(&mut self, since: WallMs) {
+        (self.since, self.is_confirmed) = (self.since.min(since), true);
     }
 }
 
@@ -77,13 +80,14 @@ impl MajorityClock {
         if state.interrupted.is_some_and(|until| until > now) {
             return;
         }
-        let since = match state.period.filter(|period| period.lasts(now)) {
-            Some(period) => period.since,
-            None => wall(),
+        let mut period = match state.period.filter(|period| period.lasts(now)) {
+            Some(period) => Period { until: now, ..period },
+            None => Period { since: wall(), until: now, is_confirmed: false },
         };
-        state.abandoned = false;
-        let told = state.told.take().filter(|told| told.lasts(now)).map(|told| told.since);
-        state.period = Some(Period { since: told.map_or(since, |told| told.min(since)), until: now });
+        if let Some(told) = state.told.take().filter(|told| told.lasts(now)) {
+            period.confirm(told.since);
+        }
+        (state.period, state.abandoned) = (Some(period), false);
     }
 
     /// Records whether the Raft group can never get a majority again, according to the answers of its members.
@@ -108,9 +112,15 @@ impl MajorityClock {
         let now = Instant::now();
         let mut state = self.0.lock();
         match state.period.as_mut().filter(|period| period.lasts(now)) {
-            Some(period) => period.since = period.since.min(since),
-            None => state.told = Some(Period { since, until: now }),
+            Some(period) => period.confirm(since),
+            None => state.told = Some(Period { since, until: now, is_confirmed: true }),
         }
+    }
+
+    /// Returns whether another member has reported the present period. No member can while the majority waits for this
+    /// replica to start.
+    pub(crate) fn is_confirmed(&self) -> bool {
+        self.0.lock().period.is_some_and(|period| period.is_confirmed)
     }
 
     /// Returns the time since which the majority has worked without a break. `None` during a break, but not yet during
