@@ -108,7 +108,7 @@ pub(super) static CLUSTER: Kind = Kind {
         ("link", &["fast", "slow", "gossip-cut", "stale-node", "old-node"]),
         ("http", &["no", "yes"]),
         ("jwt", &["no", "yes"]),
-        ("midway", &["nothing", "used-node", "undone-recovery"]),
+        ("midway", &["nothing", "used-node", "undone-recovery", "evicted-majority"]),
         PLANT,
     ],
     effect: Effect::Start,

@@ -80,6 +80,8 @@ fn play_midway(site: &mut Site<'_>, upgraded: usize, old: usize) -> io::Result<(
     let format = written_format(site, old)?;
     if site.setup.is("midway", "used-node") {
         join_used_node(site, format)?;
+    } else if site.setup.is("midway", "evicted-majority") {
+        return evict_majority(site, upgraded, format);
     } else {
         undo_recovery(site, upgraded, format)?;
     }
@@ -92,8 +94,14 @@ fn play_midway(site: &mut Site<'_>, upgraded: usize, old: usize) -> io::Result<(
             site.load
                 .report(Breach::Lost, format!("host {host} writes log format {writes} beside nodes with {format}"));
         }
+    }
+    check_replicas(site)
+}
+
+fn check_replicas(site: &mut Site<'_>) -> io::Result<()> {
+    for node in site.members.clone() {
         if fs::read_to_string(site.cluster.log(node))?.contains("skipped a Raft log entry") {
-            site.load.report(Breach::Lost, format!("host {host} has skipped a Raft log entry"));
+            site.load.report(Breach::Lost, format!("host {} has skipped a Raft log entry", node + 1));
         }
     }
     site.until_served("all nodes are ready")?;
@@ -131,7 +139,41 @@ fn join_used_node(site: &mut Site<'_>, format: u32) -> io::Result<()> {
     site.until_healthy()
 }
 
-/// Recovers a cut-off node, which then imports the users. It must keep enforcing a ban while both are undone (P14).
+/// Recovers a cut-off node, and evicts the others there, so that it switches to the new log format. After the partition,
+/// it must acknowledge nothing until the others are upgraded and the recovery is undone.
+fn evict_majority(site: &mut Site<'_>, node: usize, format: u32) -> io::Result<()> {
+    let others: Vec<usize> = site.members.iter().copied().filter(|other| *other != node).collect();
+    until_replicated(site)?;
+    site.cut_off(node, true, |site, node| {
+        recover_cut_off(site, node, &["--force"])?;
+        for other in &others {
+            let name = site.names[*other].clone();
+            site.until(TIMEOUT, |site| {
+                let command = site.cluster.command_as("cut-off", node, &["evict", &name])?;
+                let (is_success, output) = site.outcome(command)?;
+                Ok((!is_success).then_some(output))
+            })?;
+        }
+        let_switch(site, node, format)
+    })?;
+    site.load.fault();
+    site.pass(NOTICED)?;
+    site.load.direct_to(&site.members);
+    site.load.break_connections();
+    site.pass(NOTICED)?;
+    for other in others {
+        site.note(format!("  host {} is killed, and starts the new program", other + 1));
+        site.load.fault();
+        site.cluster.kill(other)?;
+        site.launch(other)?;
+        site.pass(NOTICED)?;
+    }
+    site.until_ready()?;
+    site.until_healthy()?;
+    check_replicas(site)
+}
+
+/// Recovers a cut-off node, which must keep enforcing a ban while the recovery is undone (P14).
 fn undo_recovery(site: &mut Site<'_>, node: usize, format: u32) -> io::Result<()> {
     const BANNED: &str = "banned-midway";
     site.insist(&["ban", "add", "client", BANNED])?;
@@ -142,10 +184,6 @@ fn undo_recovery(site: &mut Site<'_>, node: usize, format: u32) -> io::Result<()
     let probe = site.cut_off(node, true, |site, node| {
         recover_cut_off(site, node, &["--force"])?;
         let_switch(site, node, format)?;
-        // Only a finished import clears the node's old copy of the bans.
-        let has_imported =
-            happens(site, NOTICED, |site| Ok(site.cluster.data(node).join("archived-settings").is_dir()))?;
-        site.note(format!("  host {} has imported the users: {has_imported}", node + 1));
         Ok(thread::spawn(move || {
             while stopped.recv_timeout(Duration::from_millis(10)) == Err(RecvTimeoutError::Timeout) {
                 if matches!(Client::refused(mqtt, &Connect::clean(Level::V5, BANNED)), Ok(0)) {
