@@ -4,8 +4,8 @@
 use hermod_tests::lab::{ClientStates, Cluster, ClusterSetup, Load, Net};
 use hermod_tests::wire::{self, Connect, Level, Publish};
 use hermod_tests::{Client, wait_until};
-use std::io;
 use std::time::{Duration, Instant};
+use std::{fs, io};
 use tempfile::TempDir;
 
 const LIMIT: Duration = Duration::from_secs(300);
@@ -64,6 +64,28 @@ fn clients_of_a_node_that_stores_no_sessions_lose_nothing_when_a_leader_is_kille
     let findings = load.finish(LIMIT)?;
     assert_eq!(findings.violations(), 0, "{findings}");
     Ok(())
+}
+
+/// An empty range would acknowledge messages that the real sessions never get.
+#[test]
+fn a_node_that_stores_no_sessions_creates_no_range_when_it_starts_without_the_others() -> io::Result<()> {
+    let (net, scratch) = (Net::loopback(4), TempDir::new()?);
+    let setup = ClusterSetup { voters: 3, few_store_sessions: true, ..ClusterSetup::of(4)? };
+    let mut cluster = Cluster::start(&net, setup, scratch.path(), LIMIT)?;
+    let node = cluster.replicas(LIMIT)?.iter().position(|ranges| ranges.iter().all(|it| it.store != "inbox"));
+    let node = node.ok_or_else(|| io::Error::other("each node stores the sessions"))?;
+    cluster.wait_replicated(LIMIT)?;
+    (0..4).try_for_each(|node| cluster.kill(node))?;
+
+    cluster.launch_alone(node)?;
+    wait_until("the node refuses to start without its cluster", LIMIT, || Ok(cluster.left(node)?.is_some()))?;
+    assert!(fs::read_to_string(cluster.log(node))?.contains("restore clusterConfig"));
+
+    cluster.launch_with_seeds(node, &[node])?;
+    wait_until("the only seed waits for the other nodes", LIMIT, || {
+        assert!(!cluster.stores_sessions(node));
+        Ok(cluster.run(node, &["balancer", "list"])?.1.contains("reports its replicas, or is evicted"))
+    })
 }
 
 fn retained(packet_id: u16, topic: &str) -> Vec<u8> {

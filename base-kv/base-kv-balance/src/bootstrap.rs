@@ -1,7 +1,7 @@
 //! The balancer that creates the first replica of each range in a new cluster.
 
 use crate::registry::{BalancerKind, StoreSetup};
-use crate::view::{SOON, is_alive, replicas};
+use crate::view::{SOON, is_alive, replicas, unreported};
 use base_kv_api::balance::{Balancer, Command, Decision, Joined, Landscape};
 use base_types::{NodeId, NodeRun};
 use serde::Deserialize;
@@ -10,9 +10,9 @@ use std::time::Duration;
 
 /// Creates the first replica of each range exactly once, in whatever order the nodes start.
 ///
-/// A range is not created while a live node has not reported its replicas, or while any known node has a replica of the
-/// range. Dead nodes and nodes that left count too, because their data may return. Otherwise the live node with the
-/// smallest ID creates the range:
+/// A range is not created while a known node has not reported its replicas, or has a replica of the range. Dead nodes
+/// and nodes that left count too, because their data may return. Otherwise the live node with the smallest ID creates
+/// the range:
 ///
 /// - at once, if it has no other seeds and sees no other node ([`Joined::Alone`]);
 /// - when a majority of the seeds is alive and the set of live nodes has not changed for a second
@@ -111,8 +111,8 @@ impl Balancer for RangeBootstrap {
         let joined = !matches!(landscape.joined, Joined::Looking { .. });
         let lasting = self.unchanged(now, (joined, alive().map(|(id, node)| (*id, node.run)).collect()));
 
-        if let Some((node, _)) = alive().find(|(_, node)| !node.known) {
-            return self.wait(SOON, format!("range {id}: waits until node {node} reports its replicas"));
+        if let Some(node) = unreported(landscape) {
+            return self.wait(SOON, format!("range {id}: waits until node {node} reports its replicas, or is evicted"));
         }
         if let Joined::Looking { since } = landscape.joined {
             let Some(timeout) = self.timeout else {

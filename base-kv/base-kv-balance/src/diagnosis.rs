@@ -3,7 +3,9 @@
 use crate::advice::way_out;
 use crate::agreement::agreed_voters;
 use crate::recovery::still_votes;
-use crate::view::{LAG_MAX, current_epoch, is_alive, is_standby, leaders, near_learners, quorum, replicas, siblings};
+use crate::view::{
+    LAG_MAX, current_epoch, is_alive, is_standby, leaders, near_learners, quorum, replicas, siblings, unreported,
+};
 use base_kv_api::balance::{Joined, Landscape, Liveness, ReplicaView, Role};
 use base_kv_api::{RangeId, ReplicaId};
 use base_types::NodeId;
@@ -340,8 +342,8 @@ fn absence(landscape: &Landscape, range: RangeId, replica: ReplicaId, home: Node
 fn not_made(landscape: &Landscape) -> String {
     let alive: BTreeSet<NodeId> =
         landscape.nodes.iter().filter(|(_, node)| is_alive(node)).map(|(node, _)| *node).collect();
-    if let Some((node, _)) = landscape.nodes.iter().find(|(_, node)| is_alive(node) && !node.known) {
-        return format!("node {node} has not reported its replicas");
+    if let Some(node) = unreported(landscape) {
+        return format!("node {node} has not reported its replicas; start it, or evict it if it is gone for good");
     }
     match (landscape.joined, alive.first()) {
         (Joined::Looking { .. }, _) => "fewer than a majority of the seeds have been found".into(),

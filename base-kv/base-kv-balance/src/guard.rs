@@ -2,7 +2,7 @@
 
 use crate::lineages::other_lineage;
 use crate::recovery::{hope, is_lost};
-use crate::view::{is_alive, led, quorum, replicas, takes};
+use crate::view::{is_alive, led, quorum, replicas, takes, unreported};
 use base_kv_api::balance::{Command, Joined, Landscape, Liveness, ReplicaView, Role, Room};
 use base_kv_api::recovery::{Answer, Member, Recovery};
 use base_kv_api::{RangeId, ReplicaId};
@@ -32,7 +32,7 @@ fn bootstrap(landscape: &Landscape, id: u64) -> Result<(), String> {
         return Err(format!("range {id} exists: node {node} has a replica"));
     }
     let alive = || landscape.nodes.iter().filter(|(_, node)| is_alive(node));
-    if let Some((node, _)) = alive().find(|(_, node)| !node.known) {
+    if let Some(node) = unreported(landscape) {
         return Err(format!("node {node} has not reported its replicas, and may have range {id}"));
     }
     match landscape.joined {

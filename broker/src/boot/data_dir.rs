@@ -64,6 +64,16 @@ impl Unusable {
     }
 
     /// Explains why a node without a cluster can't create the Raft group (range) of a store.
+    /// The directory has only a part of a cluster's data, and the node has no `clusterConfig`.
+    pub(super) fn of_cluster(directory: &Path) -> Self {
+        let detail = format!(
+            "the data directory {} belongs to a cluster, and other nodes have a part of its data; restore \
+             clusterConfig in the configuration file",
+            directory.display()
+        );
+        Self { directory: directory.to_owned(), cause: Cause::Explained, detail }
+    }
+
     pub(super) fn range(directory: &Path, error: &ExecuteError) -> Self {
         Self::new(directory, false, error.to_string())
     }

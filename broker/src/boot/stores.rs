@@ -7,7 +7,7 @@ use crate::cluster::STORES;
 use crate::operators::gauges::CommitTimes;
 use base_kv::{Host, KvConfig, OpenError, Range, RangeSpec};
 use base_kv_api::balance::{Command, Landscape};
-use base_kv_api::{NEWEST_LOG_FORMAT, RangeClient};
+use base_kv_api::{NEWEST_LOG_FORMAT, OLDEST_LOG_FORMAT, RangeClient};
 use base_task::service;
 use base_types::{Clock, NodeRun};
 use dist_worker::{DistCoproc, DistWorker};
@@ -89,12 +89,19 @@ impl Stores {
         let first = self.host.replicas(SESSIONS).into_iter().map(|replica| replica.range.id).min();
         let division = first.and_then(Division::of).unwrap_or(Division::Whole);
         self.inbox.divide(division);
+        let mut replicas = STORES.into_iter().flat_map(|store| self.host.replicas(store));
+        let is_shared = replicas.any(|it| it.voters.keys().chain(it.learners.keys()).any(|id| *id != it.replica));
+        if is_shared && STORES.into_iter().any(|store| self.host.replicas(store).is_empty()) {
+            return Err(Unusable::of_cluster(&config.data_dir));
+        }
         let is_missing = |store: &str| store != SESSIONS || division == Division::Whole;
         for (store, _) in self.ranges.iter().filter(|(store, _)| is_missing(store)) {
             let created = self.host.execute(store, Command::Bootstrap { id: 0 }).await;
             created.map_err(|error| Unusable::range(&config.data_dir, &error))?;
         }
-        let allowed = self.host.log_format().allow(NEWEST_LOG_FORMAT).await;
+        // The other members may run an older release.
+        let format = if is_shared { OLDEST_LOG_FORMAT } else { NEWEST_LOG_FORMAT };
+        let allowed = self.host.log_format().allow(format).await;
         allowed.map_err(|error| Unusable::stores(&config.data_dir, false, &error))
     }
 

@@ -157,6 +157,10 @@ impl Picture<'_> {
             }
         }
         let joined = match self.joined {
+            // A node that is its own seed must not take itself for a new cluster after a restart.
+            _ if self.known_nodes.keys().any(|id| !nodes.contains_key(id)) => {
+                balance::Joined::Looking { since: self.now.saturating_duration_since(self.start) }
+            }
             Joined::Alone => balance::Joined::Alone,
             Joined::Majority => balance::Joined::Majority,
             Joined::Looking { since } => {

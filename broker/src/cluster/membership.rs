@@ -12,7 +12,7 @@ use super::network::{InCluster, JoinError};
 use super::regions::ActiveRegion;
 use super::shared_settings::SharedSettings;
 use super::status::Status;
-use base_cluster::{Cluster, Problem};
+use base_cluster::{Cluster, Joined, Problem};
 use base_kv::Host;
 use base_kv_api::balance::REGION;
 use base_rpc::Rpc;
@@ -136,6 +136,9 @@ impl Membership {
             started: tokio::time::Instant::now(),
         });
         service("log format", stop, log_format::run(Arc::clone(&status), settings, stop.clone()));
+        if config.cluster.expected_nodes < 2 {
+            service("only seed", stop, warn_if_only_seed(gossip.clone(), stop.clone()));
+        }
         let about = parking_lot::Mutex::default();
         let (rpc, cluster) = (Arc::clone(rpc), gossip.clone());
         Ok(Arc::new(Self { rpc, cluster, status, balancer_changes, about, draining }))
@@ -263,4 +266,17 @@ impl Membership {
             }
         }
     }
+}
+
+/// Warns once if this node has peers, but would found a new cluster after the loss of its disk. Runs until `stop`.
+async fn warn_if_only_seed(cluster: Cluster, stop: CancellationToken) {
+    let mut members = cluster.members();
+    let has_peer = async { members.wait_for(|members| members.live_peers().next().is_some()).await.is_ok() };
+    if stop.run_until_cancelled(has_peer).await == Some(true) && *cluster.joined().borrow() == Joined::Alone {
+        warn!(
+            "this node has no seed but itself, so it would found a new cluster if it started with an empty disk; add \
+             the other nodes to clusterConfig.seedEndpoints"
+        );
+    }
+    stop.cancelled().await;
 }

@@ -306,6 +306,17 @@ impl<'a> Cluster<'a> {
         Ok(())
     }
 
+    /// Starts a node without a `clusterConfig`.
+    ///
+    /// # Errors
+    /// As [`Self::launch`].
+    pub fn launch_alone(&mut self, node: usize) -> io::Result<()> {
+        let nodes = std::mem::replace(&mut self.setup.nodes, 1);
+        let launched = self.launch_with_seeds(node, &[]);
+        self.setup.nodes = nodes;
+        launched
+    }
+
     /// Sets the program for nodes that start from now on.
     pub fn change_program(&mut self, program: PathBuf) {
         self.setup.program = program;
