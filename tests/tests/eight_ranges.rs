@@ -227,6 +227,35 @@ fn the_move_to_eight_ranges_keeps_the_counters_and_the_last_node_runs_without_a_
     Ok(())
 }
 
+/// A node that is missing may run the older release, and keep serving clients that the others have banned.
+#[test]
+fn an_upgrade_waits_for_all_nodes_of_the_cluster() -> io::Result<()> {
+    let folder = released::unpack(&released::folder().join("0.3.0-cluster.tar.gz"))?;
+    let format = || fs::read_to_string(folder.path().join("node1/FORMAT"));
+    let (net, before) = (Net::loopback(4), format()?);
+
+    let mut alone = Cluster::prepare(&net, ClusterSetup::of(1)?, folder.path())?;
+    alone.launch(0)?;
+    wait_until("the node runs without a cluster", LIMIT, || Ok(alone.get(0, "/ready").is_ok()))?;
+    alone.kill(0)?;
+    assert_eq!(format()?, before);
+
+    let setup = ClusterSetup { replace_after: Some(1), ..ClusterSetup::of(4)?.in_eight_ranges() };
+    let mut cluster = Cluster::prepare(&net, setup, folder.path())?;
+    (0..3).try_for_each(|node| cluster.launch(node))?;
+    let is_whole = |range: &serde_json::Value| range["copies"].as_array().is_some_and(|all| all.len() == 3);
+    wait_until("the replicas of the last node are replaced", LIMIT, || {
+        let ranges = cluster.json(0, "/api/v1/cluster").unwrap_or_default()["ranges"].take();
+        Ok(cluster.shares_sessions() && ranges.as_array().is_some_and(|all| all.iter().all(is_whole)))
+    })?;
+    wait_until("the status names the last node", LIMIT, || {
+        assert_eq!(format()?, before);
+        Ok(cluster.run(0, &["status"])?.1.contains("the upgrade waits for"))
+    })?;
+    cluster.launch(3)?;
+    released::wait_migrated(&cluster.data(0))
+}
+
 #[test]
 fn four_nodes_find_everything_that_a_released_cluster_stored() -> io::Result<()> {
     released::check_each("cluster", released::cluster::check_data)

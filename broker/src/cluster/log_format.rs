@@ -224,16 +224,16 @@ fn next_step(status: &Status) -> Option<Step> {
 /// known.
 fn readers(status: &Status, members: &Members, facts: &Facts) -> (BTreeMap<NodeId, LogFormats>, bool) {
     let mut nodes: BTreeSet<NodeId> = members.live_peers().map(|member| member.run.node).collect();
-    let (mut are_all_known, mut has_recovered) = (true, false);
+    let mut are_all_known = true;
     for control in &status.controls {
         let ranges = control.diagnosis().ranges;
         // The members of a range are unknown until this node knows the range itself.
         are_all_known &= !ranges.is_empty();
         nodes.extend(ranges.iter().flat_map(|range| range.voters.values().chain(range.learners.values()).copied()));
-        has_recovered |= ranges.iter().any(|range| range.range.recovered_at().is_some());
     }
-    // The nodes that a recovery has dropped may only be cut off. They become members again if it is undone.
-    if has_recovered {
+    // A node whose replicas were replaced, or that a recovery has dropped, may only be cut off and still serve clients.
+    // A new cluster has no such node, and stores nothing until it has switched.
+    if status.host.log_format().writes() >= OLDEST_LOG_FORMAT {
         let known = status.known_nodes.all();
         nodes.extend(known.iter().filter(|(_, node)| node.last_seen != LastSeen::Gone).map(|(id, _)| *id));
     }
