@@ -1,5 +1,6 @@
 //! Compares the tables with an archived replica that shares the beginning of their history.
 
+use crate::tables::Removals;
 use crate::{Key, Row, Scope, Table, Tables, Unavailable, View};
 use base_kv_api::KvError;
 use base_types::WallMs;
@@ -17,20 +18,23 @@ pub struct Undone {
     pub current: Option<String>,
 }
 
+/// Returns a value that changes when a row is removed, by itself or with its tenant.
+fn last_removal(tables: Tables<'_>, key: &Key) -> Result<(Removals, Option<Row>), KvError> {
+    Ok((tables.removals(key)?, tables.get(&Key::new(Table::Deletions, &key.tenant, ""))?))
+}
+
 impl View {
     /// Calls `each` with the changes in `archive` that the committed rows lack. It must not block. Reads a page at a
     /// time, so memory use doesn't depend on the number of rows.
-    ///
-    /// An added or edited row is missed if the node that wrote it has committed another change since the fork.
     ///
     /// # Errors
     /// Fails like [`Self::read`], or if the archive is damaged.
     pub fn undone(&self, archive: Tables<'_>, now: WallMs, each: &mut dyn FnMut(Undone)) -> Result<(), Unavailable> {
         let Some(imported) = archive.head()?.map(|head| head.imported) else { return Ok(()) };
-        let has_same_import = self.head().is_some_and(|head| head.imported == imported);
-        // A row from before the fork is known to both sides, so the side that differs from it has changed it.
+        // A row from before the fork is known to both sides, so the side that differs from it has changed it. A later
+        // row seems to be known too once its node has committed any change on the other side.
         let knows = |tables: Tables<'_>, row: Option<&Row>| match row {
-            Some(row) if has_same_import && row.changed < imported => Ok(true),
+            Some(row) if row.changed < imported => Ok(true),
             Some(row) => tables.has_decided(row.version),
             None => Ok(false),
         };
@@ -38,8 +42,15 @@ impl View {
             let value =
                 |row: &Option<Row>| row.as_ref().filter(|row| !row.has_expired(now)).map(|row| row.value.clone());
             let (archived, current) = (value(&old), value(&new));
-            if archived != current && !knows(tables, old.as_ref())? && (new.is_none() || knows(archive, new.as_ref())?)
-            {
+            if archived == current {
+                return Ok(());
+            }
+            let is_replaced = knows(tables, old.as_ref())?
+                && match &new {
+                    Some(new) => old.is_some_and(|old| old.changed <= new.changed),
+                    None => last_removal(tables, &key)? != last_removal(archive, &key)?,
+                };
+            if !is_replaced && (new.is_none() || knows(archive, new.as_ref())?) {
                 each(Undone { key, archived, current });
             }
             Ok(())

@@ -583,6 +583,7 @@ async fn an_archive_names_only_the_changes_that_the_surviving_history_lacks() {
         let common = [user("revived"), user("edited"), user("kept"), user("rewritten"), ban("lifted")];
         cluster.change(0, |draft| common.iter().for_each(|key| draft.put(key.clone(), "1".to_owned(), None))).await;
     }
+    lost.clock.advance(Duration::from_millis(1));
     lost.change(1, |draft| {
         assert!(draft.remove(&user("revived")) && draft.remove(&user("rewritten")));
         draft.put(user("edited"), "2".to_owned(), None);
@@ -596,10 +597,31 @@ async fn an_archive_names_only_the_changes_that_the_surviving_history_lacks() {
         draft.put(user("rewritten"), "3".to_owned(), None);
     };
     surviving.change(0, after_fork).await;
+    // The node of the lost changes returns, and commits another one.
+    surviving.clock.advance(Duration::from_secs(1));
+    surviving.change(1, |draft| draft.put(ban("later"), "4".to_owned(), None)).await;
     let (mut found, now) = (Vec::new(), lost.clock.wall());
     let compared = lost.stores[1]
         .view()
         .read(|archive| Ok(surviving.stores[0].view().undone(archive, now, &mut |undone| found.push(undone.key))));
     compared.unwrap().unwrap();
     assert_eq!(found, [user("edited"), user("revived"), ban("lost")]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_archive_names_the_removals_that_were_lost_together_with_its_import() {
+    let (lost, surviving) = (Cluster::unimported(), Cluster::unimported());
+    surviving.clock.advance(Duration::from_secs(1));
+    for cluster in [&lost, &surviving] {
+        cluster.stores[0].view().set_interim(&[(ann(), Some(row("gossiped")))]);
+        cluster.stores[0].import().await.unwrap();
+        cluster.gossip().await;
+    }
+    lost.change(1, |draft| assert!(draft.remove(&ann()))).await;
+    let (mut found, now) = (Vec::new(), lost.clock.wall());
+    let compared = lost.stores[1]
+        .view()
+        .read(|archive| Ok(surviving.stores[0].view().undone(archive, now, &mut |undone| found.push(undone.key))));
+    compared.unwrap().unwrap();
+    assert_eq!(found, [ann()]);
 }
