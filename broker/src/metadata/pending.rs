@@ -73,12 +73,13 @@ impl Metadata {
     }
 
     pub(super) async fn commit_pending(&self) {
-        for Discarded { what, why } in self.store.commit_pending().await {
+        let report = |Discarded { what, why }| {
             let text =
                 format!("discarded the pending change to {what}, because {why}; repeat it if it is still wanted");
             warn!("{text}");
             self.node.events.record_node(self.node.calendar.wall(), EventKind::Changed, text);
-        }
+        };
+        self.store.commit_pending(report).await;
     }
 
     pub(super) fn pending_alarm(&self) -> Option<Alarm> {

@@ -428,7 +428,9 @@ mod tests {
         Editor::new(&cut_off, None, Author::default()).edit("create", create).await.unwrap();
         group.release(1);
         assert!(cut_off.catch_up().await);
-        assert_eq!(cut_off.commit_pending().await.len(), 1, "the pending creation is discarded");
+        let mut discarded = 0;
+        cut_off.commit_pending(|_| discarded += 1).await;
+        assert_eq!(discarded, 1, "the pending creation is discarded");
 
         let begun = editor.edit("delete", |draft| {
             begin_deletion(draft, &acme);

@@ -58,7 +58,9 @@ impl Partition {
     async fn heal(&self) -> Vec<String> {
         self.group.release(1);
         assert!(self.cut_off.catch_up().await);
-        self.cut_off.commit_pending().await.into_iter().map(|discarded| discarded.why).collect()
+        let mut reasons = Vec::new();
+        self.cut_off.commit_pending(|discarded| reasons.push(discarded.why)).await;
+        reasons
     }
 
     fn has(&self, key: &Key) -> bool {
@@ -358,7 +360,7 @@ async fn a_pending_token_stays_valid_if_it_was_committed_before_the_removal_of_i
     let successor = add_pending(&nodes, &holder(&nodes, &old).await, &new).await;
     let queue = metadata_store::Queue::clone(&nodes.cut_off.queue().borrow());
     nodes.leader.set_other_queues(vec![queue]);
-    assert!(nodes.leader.commit_pending().await.is_empty());
+    nodes.leader.commit_pending(|discarded| panic!("{discarded:?}")).await;
     nodes.commit(|draft| assert!(draft.remove(&old))).await;
     withdraw_at_cut_off(&nodes).await;
     assert_eq!(recheck_at_cut_off(&nodes, &successor, true).await, Ok(()));

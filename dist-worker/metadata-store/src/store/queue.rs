@@ -79,23 +79,22 @@ impl Store {
     /// Commits the pending changes in order, as far as possible. Those of other nodes are among them, because their
     /// node may be lost, and later changes may build on them. Call it after [`Self::catch_up`] has succeeded.
     ///
-    /// Returns the changes that will never be committed.
-    pub async fn commit_pending(&self) -> Vec<Discarded> {
+    /// Passes each change that will never be committed to `report` at once, because the process may end at any time.
+    pub async fn commit_pending(&self, mut report: impl FnMut(Discarded) + Send) {
         let turn = self.take_turn().await;
-        let mut discarded = Vec::new();
         for Pending { what, txn, .. } in self.pending() {
             match self.propose(Command::Txn(txn), true).await {
                 Ok(Err(Refusal::NotImported)) | Err(_) => break,
                 // Another node may have been quicker.
                 Ok(Ok(()) | Err(Refusal::Superseded)) => {}
-                Ok(Err(refusal)) => discarded.push(Discarded { what, why: explain(&refusal) }),
+                Ok(Err(refusal)) => report(Discarded { what, why: explain(&refusal) }),
             }
         }
         let mut queue = Queue::clone(&self.queue.borrow());
         let length = queue.changes.len();
         if self.view.lineage().is_some_and(|lineage| queue.lineage != Some(lineage)) {
             let why = || "this node has joined another cluster".to_owned();
-            discarded.extend(queue.changes.drain(..).map(|change| Discarded { what: change.what, why: why() }));
+            queue.changes.drain(..).for_each(|change| report(Discarded { what: change.what, why: why() }));
         }
         queue.changes.retain(|change| !self.is_decided(change));
         if queue.changes.len() < length
@@ -105,7 +104,6 @@ impl Store {
         }
         // If this fails, the view has the changes once it is available again.
         drop(self.view.refresh());
-        discarded
     }
 
     pub(super) async fn enqueue(&self, turn: &Turn, change: Pending) -> Result<(), ChangeError> {

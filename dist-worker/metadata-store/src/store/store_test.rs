@@ -402,7 +402,9 @@ async fn a_node_that_joins_another_cluster_brings_no_rows_and_no_pending_changes
     assert_eq!(store.view().cached(&Scope::Table(Table::Tokens)), []);
     assert!(store.catch_up().await);
     assert_eq!(store.view().cached(&Scope::Table(Table::Tokens)), []);
-    assert_eq!(store.commit_pending().await[0].why, "this node has joined another cluster");
+    let mut reasons = Vec::new();
+    store.commit_pending(|discarded| reasons.push(discarded.why)).await;
+    assert_eq!(reasons, ["this node has joined another cluster"]);
     assert_eq!(cluster.values(&pending), [""; 3]);
 }
 

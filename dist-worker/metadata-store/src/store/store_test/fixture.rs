@@ -126,9 +126,10 @@ impl Cluster {
         self.group.release(node);
         *self.faults(node) = Faults::default();
         assert!(self.stores[node].catch_up().await);
-        let discarded = self.stores[node].commit_pending().await;
+        let mut reasons = Vec::new();
+        self.stores[node].commit_pending(|discarded| reasons.push(discarded.why)).await;
         self.gossip().await;
-        discarded.into_iter().map(|discarded| discarded.why).collect()
+        reasons
     }
 
     /// Lets each node hear the queues of the others.
