@@ -109,6 +109,22 @@ fn a_tenant_can_be_disabled_although_its_settings_contradict_new_defaults() -> i
 }
 
 #[test]
+fn a_deleted_tenant_that_is_left_to_the_configuration_file_can_have_bans() -> io::Result<()> {
+    let node = node("tenantSettings: {Enabled: false}\n")?;
+    for command in [
+        "tenant set acme Enabled=true",
+        "tenant delete acme --yes",
+        "tenant unset acme Enabled",
+        "ban add client rogue --tenant acme",
+    ] {
+        let (is_done, why) = node.run(&command.split(' ').collect::<Vec<_>>())?;
+        assert!(is_done, "{command}: {why}");
+    }
+    assert_ne!(Client::refused(node.mqtt(), &live("acme", "a"))?, 0);
+    Ok(())
+}
+
+#[test]
 fn each_quota_holds_on_three_nodes_and_after_a_restart() -> io::Result<()> {
     let (net, scratch) = (Net::loopback(3), TempDir::new()?);
     let setup = ClusterSetup { arguments: tenant_logins()?, ..ClusterSetup::of(3)? };

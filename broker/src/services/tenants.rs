@@ -271,7 +271,9 @@ impl TenantSettings {
         let settings = self.resolve(tenant, self.with_file(tenant, &set));
         // No pending change may hit a later tenant with this name, not even a revocation.
         let is_deleted = draft.get(&deletion_of(tenant)).is_some_and(|row| row.value == DELETED);
-        if !settings.enabled && changes.keys().eq([ENABLED]) {
+        // Without a value of its own, the tenant is enabled as soon as the configuration file says so.
+        let is_reused = is_deleted && (settings.enabled || !set.contains_key(ENABLED));
+        if !settings.enabled && !is_reused && changes.keys().eq([ENABLED]) {
             draft.mark_as_revocation();
             return Ok(());
         }
@@ -279,7 +281,7 @@ impl TenantSettings {
             return Err(refused(contradiction));
         }
         changes.keys().for_each(|name| drop(draft.get(&key(tenant, name))));
-        if is_deleted && settings.enabled {
+        if is_reused {
             draft.put(deletion_of(tenant), REUSED.to_owned(), None);
         }
         Ok(())
