@@ -90,7 +90,10 @@ pub(super) async fn change_bans(api: Api, fields: Fields) -> Result<Next, Proble
             Ok(Next::open("/ui/bans", &[("did", did), ("value", value), ("missed", missed)]))
         }
         "remove" => {
-            let reply = api.delete(&["bans"], &[("kind", kind), ("value", value)]).await?;
+            // The list of all tenants names the tenant in a field, so that the next page is that list again.
+            let mut ban = vec![("kind", kind), ("value", value)];
+            ban.extend(fields.given("of").map(|tenant| ("tenant", tenant)));
+            let reply = api.delete(&["bans"], &ban).await?;
             // The page of a client has this form too.
             Ok(match fields.get("client") {
                 "" => Next::open("/ui/bans", &[("did", reply.did("remove")), ("value", value)]),

@@ -348,6 +348,18 @@ async fn rules_that_have_changed_since_the_page_was_opened_are_not_replaced() {
 }
 
 #[tokio::test]
+async fn both_forms_of_the_rules_name_those_that_the_page_shows() {
+    assert_eq!(Dashboard::new().open("/ui/acl").await.matches(r#"name="was""#).count(), 2);
+}
+
+#[tokio::test]
+async fn the_list_of_all_bans_removes_a_ban_of_the_tenant_that_its_row_names() {
+    let form = "do=remove&kind=user&value=a&of=acme";
+    let (status, _, changes) = Dashboard::new().submit("administer", OWN, "/ui/bans", form).await;
+    assert!(status == StatusCode::SEE_OTHER && changes.to_string().contains("acme"), "{status}: {changes}");
+}
+
+#[tokio::test]
 async fn the_page_of_a_client_reports_that_a_ban_was_shortened() {
     for (form, did) in [
         ("do=disconnect&id=banned&ban=yes&for=1h", "did=shorten"),

@@ -42,7 +42,7 @@ pub(super) async fn show(
     let (mut frame, _) =
         management.frame(&visitor, "/ui/tenants", "hermod tenants".into(), "/api/v1/tenants".into()).await?;
     frame.report("delete", |name| {
-        format!("The tenant {name} was deleted. Its clients can't connect until you create it again.")
+        format!("The tenant {name} was deleted. Its clients can't connect until you create or enable it again.")
     });
     let mut all = management.ask_here(ask::Tenants).await?;
     let (says, part) = (count(all.len() as u64, "tenant"), search.to_lowercase());
