@@ -95,7 +95,8 @@ pub(super) fn rolling_restart(site: &mut Site<'_>) -> io::Result<()> {
             site.insist(&["drain", &name])?;
         }
         site.stop(&[node])?;
-        site.launch(node)?;
+        let seeds = if site.step.is("seeds", "itself") { vec![node] } else { site.members.clone() };
+        site.launch_with_seeds(node, &seeds)?;
         site.until_ready()?;
     }
     site.until_served("all nodes are ready")

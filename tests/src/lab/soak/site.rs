@@ -171,9 +171,13 @@ impl<'n> Site<'n> {
 
     /// Starts the node on a host, with the other members as seeds.
     pub(super) fn launch(&mut self, node: usize) -> io::Result<()> {
+        self.launch_with_seeds(node, &self.members.clone())
+    }
+
+    pub(super) fn launch_with_seeds(&mut self, node: usize, seeds: &[usize]) -> io::Result<()> {
         self.load.direct_to(&self.members);
         self.cluster.change_arguments(setup::arguments(&self.arguments, &self.names[node], self.regions[node]));
-        self.cluster.launch_with_seeds(node, &self.members)
+        self.cluster.launch_with_seeds(node, seeds)
     }
 
     /// Lets the fault of the current step begin when its time has come, after the previous fault.

@@ -22,6 +22,8 @@ use std::{fs, io, thread};
 const FIRST_STEP: usize = 1_000;
 /// Time for the nodes to notice that one of them has left or returned. If they take longer, the run only tests less.
 const NOTICED: Duration = Duration::from_secs(12);
+/// Time after which the balancers have replaced a node that was shut down, unless the sessions have eight ranges.
+const REPLACED: Duration = Duration::from_secs(45);
 
 /// Upgrades one node and rolls it back, and then upgrades all nodes.
 pub(super) fn play(site: &mut Site<'_>, old: &Path, new: &Path) -> io::Result<()> {
@@ -47,6 +49,11 @@ pub(super) fn play(site: &mut Site<'_>, old: &Path, new: &Path) -> io::Result<()
             access::check(site)?;
         }
         site.stop(&[node])?;
+        if is_last && link == "late-node" {
+            let format = written_format(site, node)?;
+            site.pass(REPLACED)?;
+            check_format(site, format)?;
+        }
         change_access(site, &mut number)?;
         site.note(format!("  host {} starts {}", node + 1, program.display()));
         site.cluster.change_program(program.to_owned());
@@ -78,16 +85,21 @@ fn play_midway(site: &mut Site<'_>, upgraded: usize, old: usize) -> io::Result<(
         return Ok(());
     }
     let format = written_format(site, old)?;
-    if site.setup.is("midway", "used-node") {
-        join_used_node(site, format)?;
-    } else if site.setup.is("midway", "evicted-majority") {
-        return evict_majority(site, upgraded, format);
-    } else {
-        undo_recovery(site, upgraded, format)?;
+    match site.setup.get("midway") {
+        "used-node" => join_used_node(site, format)?,
+        "no-config" => start_without_cluster(site, upgraded)?,
+        "evicted-majority" => return evict_majority(site, upgraded, format),
+        _ => undo_recovery(site, upgraded, format)?,
     }
     site.load.direct_to(&site.members);
     site.load.break_connections();
     site.pass(NOTICED)?;
+    check_format(site, format)?;
+    check_replicas(site)
+}
+
+/// Checks that no node writes a newer log format than the older release.
+fn check_format(site: &mut Site<'_>, format: u32) -> io::Result<()> {
     for node in site.members.clone() {
         let (host, writes) = (node + 1, written_format(site, node)?);
         if writes > format {
@@ -95,7 +107,7 @@ fn play_midway(site: &mut Site<'_>, upgraded: usize, old: usize) -> io::Result<(
                 .report(Breach::Lost, format!("host {host} writes log format {writes} beside nodes with {format}"));
         }
     }
-    check_replicas(site)
+    Ok(())
 }
 
 fn check_replicas(site: &mut Site<'_>) -> io::Result<()> {
@@ -137,6 +149,18 @@ fn join_used_node(site: &mut Site<'_>, format: u32) -> io::Result<()> {
     site.members.push(host);
     site.until_ready()?;
     site.until_healthy()
+}
+
+/// Starts a member once without its `clusterConfig`, as after a package has replaced the file.
+fn start_without_cluster(site: &mut Site<'_>, node: usize) -> io::Result<()> {
+    site.stop(&[node])?;
+    site.note(format!("  host {} runs without its cluster", node + 1));
+    site.load.direct_to(&site.members.iter().copied().filter(|other| *other != node).collect::<Vec<_>>());
+    site.cluster.launch_alone(node)?;
+    site.until(TIMEOUT, |site| Ok(site.cluster.get(node, "/ready").err().map(|error| error.to_string())))?;
+    site.cluster.kill(node)?;
+    site.launch(node)?;
+    site.until_ready()
 }
 
 /// Recovers a cut-off node, and evicts the others there, so that it switches to the new log format. After the partition,
