@@ -3,6 +3,7 @@
 
 use super::control::Control;
 use super::status::{Status, is_available};
+use base_kv_api::NEWEST_LOG_FORMAT;
 use base_kv_api::balance::{Landscape, Liveness, RegionState};
 use base_kv_balance::{BalancerKind, Diagnosis, RangeHealth, ReplicaCnt, other_settings};
 use base_types::NodeId;
@@ -78,7 +79,9 @@ impl Status {
             Some(Liveness::Dead(_)) | None => &[ReplicaCnt::DEAD_AFTER],
         };
         let me = landscape.nodes.get(&landscape.me);
-        self.started.elapsed() >= RETURNS_WITHIN
+        // An upgrade doesn't wait for a node that is declared gone, and can't be undone.
+        self.host.log_format().writes() == NEWEST_LOG_FORMAT
+            && self.started.elapsed() >= RETURNS_WITHIN
             && me.is_some_and(|me| !me.draining && me.region != RegionState::Standby)
             && self.controls.iter().all(|control| uses_defaults(control, delays))
             && self.has_quorum()

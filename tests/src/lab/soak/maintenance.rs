@@ -89,13 +89,19 @@ pub(super) fn replace_disks(site: &mut Site<'_>) -> io::Result<()> {
 pub(super) fn rolling_restart(site: &mut Site<'_>) -> io::Result<()> {
     let drains = site.step.is("drain", "yes");
     site.until_ready()?;
-    for node in site.draw_members(usize::MAX) {
+    let nodes = site.draw_members(usize::MAX);
+    for node in nodes.clone() {
         if drains {
             let name = site.names[node].clone();
             site.insist(&["drain", &name])?;
         }
         site.stop(&[node])?;
-        let seeds = if site.step.is("seeds", "itself") { vec![node] } else { site.members.clone() };
+        // By now, all other nodes have the last one as a seed.
+        let seeds = if site.step.is("seeds", "itself") && nodes.last() == Some(&node) {
+            vec![node]
+        } else {
+            site.members.clone()
+        };
         site.launch_with_seeds(node, &seeds)?;
         site.until_ready()?;
     }

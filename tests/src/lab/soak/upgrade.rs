@@ -22,7 +22,7 @@ use std::{fs, io, thread};
 const FIRST_STEP: usize = 1_000;
 /// Time for the nodes to notice that one of them has left or returned. If they take longer, the run only tests less.
 const NOTICED: Duration = Duration::from_secs(12);
-/// Time after which the balancers have replaced a node that was shut down, unless the sessions have eight ranges.
+/// Time after which a new node no longer waits for one that is down.
 const REPLACED: Duration = Duration::from_secs(45);
 
 /// Upgrades one node and rolls it back, and then upgrades all nodes.
@@ -48,11 +48,10 @@ pub(super) fn play(site: &mut Site<'_>, old: &Path, new: &Path) -> io::Result<()
             change_access(site, &mut number)?;
             access::check(site)?;
         }
-        site.stop(&[node])?;
         if is_last && link == "late-node" {
-            let format = written_format(site, node)?;
-            site.pass(REPLACED)?;
-            check_format(site, format)?;
+            replace_late_node(site, node)?;
+        } else {
+            site.stop(&[node])?;
         }
         change_access(site, &mut number)?;
         site.note(format!("  host {} starts {}", node + 1, program.display()));
@@ -96,6 +95,22 @@ fn play_midway(site: &mut Site<'_>, upgraded: usize, old: usize) -> io::Result<(
     site.pass(NOTICED)?;
     check_format(site, format)?;
     check_replicas(site)
+}
+
+/// Kills the last node, and lets a new node and then the balancers replace it. The upgrade must still wait for it.
+fn replace_late_node(site: &mut Site<'_>, node: usize) -> io::Result<()> {
+    let (format, host) = (written_format(site, node)?, site.unused_hosts()[0]);
+    site.load.fault();
+    site.cluster.kill(node)?;
+    site.start_empty(host, None)?;
+    site.pass(REPLACED)?;
+    for seconds in ["1", ""] {
+        let [dead, left] = ["Dead", "Left"].map(|state| format!("replace{state}AfterSec={seconds}"));
+        site.insist(&["balancer", "set", "ReplicaCntBalancer", &dead, &left])?;
+        site.pass(NOTICED)?;
+    }
+    site.members.push(host);
+    check_format(site, format)
 }
 
 /// Checks that no node writes a newer log format than the older release.
@@ -163,8 +178,8 @@ fn start_without_cluster(site: &mut Site<'_>, node: usize) -> io::Result<()> {
     site.until_ready()
 }
 
-/// Recovers a cut-off node, and evicts the others there, so that it switches to the new log format. After the partition,
-/// it must acknowledge nothing until the others are upgraded and the recovery is undone.
+/// Recovers a cut-off node, and evicts the others there, so that it switches to the new log format. After the
+/// partition, it must acknowledge nothing until the others are upgraded and the recovery is undone.
 fn evict_majority(site: &mut Site<'_>, node: usize, format: u32) -> io::Result<()> {
     let others: Vec<usize> = site.members.iter().copied().filter(|other| *other != node).collect();
     until_replicated(site)?;
