@@ -418,8 +418,8 @@ fn an_upgrade_waits_until_the_nodes_that_a_recovery_has_dropped_are_evicted() ->
     wait_until("the status names the missing nodes", LIMIT, || {
         let status = cluster.run(1, &["status"])?.1;
         let named = status.lines().find_map(|line| line.split_once("the upgrade waits for ")).unwrap_or_default().1;
-        let is_id = |word: &&str| word.len() == 16 && word.chars().all(|it| it.is_ascii_hexdigit());
-        missing = named.split(' ').filter(is_id).map(str::to_owned).collect();
+        let advised = named.split("`hermod evict ").skip(1).filter_map(|rest| rest.split('`').next());
+        missing = advised.map(str::to_owned).collect();
         Ok(missing.len() == 3)
     })?;
     for node in &missing {

@@ -180,8 +180,8 @@ async fn take(format: &LogFormat, step: Step) -> Result<(), OpenError> {
     }
 }
 
-/// Returns the names of the nodes that are down and delay the switch, once all live nodes can read the newest format.
-pub(crate) fn awaited_nodes(status: &Status) -> Vec<String> {
+/// Returns the nodes that are down and delay the switch, once all live nodes can read the newest format.
+pub(crate) fn awaited_nodes(status: &Status) -> Vec<NodeId> {
     let (members, facts) = (status.cluster.members().borrow().clone(), status.cluster.facts().borrow().clone());
     let (live, down): (Vec<_>, Vec<_>) =
         readers(status, &members, &facts).0.into_iter().partition(|(node, _)| is_live(&members, *node));
@@ -189,7 +189,7 @@ pub(crate) fn awaited_nodes(status: &Status) -> Vec<String> {
         return Vec::new();
     }
     let unsealed = down.into_iter().filter(|(_, formats)| formats.sealed < NEWEST_LOG_FORMAT);
-    unsealed.map(|(node, _)| status.name_of(node)).collect()
+    unsealed.map(|(node, _)| node).collect()
 }
 
 /// Returns the newest format that each history has switched to, or 0 if no peer is in the `own` cluster. `peers` has

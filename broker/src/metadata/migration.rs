@@ -148,7 +148,12 @@ impl Metadata {
                 }
                 self.migration.wait_because(obstacle);
             } else if let Some(membership) = &self.membership {
-                let awaited = Some(awaited_nodes(&membership.status)).filter(|names| !names.is_empty());
+                // Only the id finds a node that gossip has forgotten.
+                let name = |node| {
+                    format!("{} (if it is gone, run `hermod evict {node}` here)", membership.status.name_of(node))
+                };
+                let names: Vec<_> = awaited_nodes(&membership.status).into_iter().map(name).collect();
+                let awaited = Some(names).filter(|names| !names.is_empty());
                 self.migration.wait_because(awaited.map(|names| format!("the upgrade waits for {}", list(&names))));
             }
             sleep(POLL_INTERVAL).await;
