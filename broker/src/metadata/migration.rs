@@ -215,7 +215,12 @@ impl Metadata {
                     "users, tokens and other settings are now in the route store; their files move to archived-settings"
                 );
             }
-            written.retain(|(key, _)| !view.read_committed(|tables| tables.was_removed(key)).unwrap_or(false));
+            // A single read, because removals are being committed meanwhile.
+            let is_imported = |key: &Key, at: WallMs| {
+                let is_current = |row: Row| row.changed >= at;
+                view.read_committed(|tables| Ok(tables.was_removed(key)? || tables.get(key)?.is_some_and(is_current)))
+            };
+            written.retain(|(key, at)| !is_imported(key, *at).unwrap_or(false));
             let committed = |key: &Key| view.read_committed(|tables| tables.get(key));
             for text in differences(&written, &gossiped.removals(), committed) {
                 warn!("{text}");
