@@ -287,7 +287,12 @@ pub(super) fn user_row(account: &Value, version: (u64, NodeId)) -> Option<Row> {
 /// Renames a damaged file, so that gossip does not overwrite it. Returns whether the file is or was damaged.
 fn mark_damage(file: &Path, is_readable: fn(&[u8]) -> bool) -> bool {
     let marked = file.with_extension(DAMAGED);
-    if !file.exists() || std::fs::read(file).is_ok_and(|bytes| is_readable(&bytes)) {
+    let Ok(exists) = file.try_exists().inspect_err(|error| {
+        warn!(%error, "can't look for {}; check the permissions of its directory, and restart this node", file.display());
+    }) else {
+        return true;
+    };
+    if !exists || std::fs::read(file).is_ok_and(|bytes| is_readable(&bytes)) {
         return marked.exists();
     }
     warn!(path = %file.display(), "the file {} is damaged; this node needs its content from another node", file.display());
@@ -310,5 +315,15 @@ mod tests {
         assert!(suffice(1, 1, &[]) && suffice(3, 1, &[3]) && suffice(3, 4, &[1, 2]));
         assert!(!suffice(3, 1, &[]) && !suffice(3, 1, &[1, 4, 5]) && !suffice(3, 4, &[1]));
         assert!(!suffice(4, 1, &[2]) && !suffice(0, 1, &[2]));
+    }
+
+    #[test]
+    fn a_file_that_cannot_be_looked_for_does_not_count_as_absent() {
+        let directory = tempfile::tempdir().unwrap();
+        let folder = directory.path().join("users");
+        assert!(!mark_damage(&folder.join("00.json"), |_| true));
+        // Unlike a lack of permission, this stops root too.
+        std::os::unix::fs::symlink(&folder, &folder).unwrap();
+        assert!(mark_damage(&folder.join("00.json"), |_| true));
     }
 }
