@@ -386,6 +386,11 @@ fn an_upgrade_that_waits_for_a_node_commits_additions_but_no_revocation() -> io:
         let added = api.ask("POST /api/v1/users?requireCommit=true", &user(&names.next().unwrap_or_default()));
         Ok(added.is_ok_and(|(status, _)| status == 200))
     })?;
+    for command in ["ban remove client rogue", "tenant set plant Enabled=false MaximumQoS=1"] {
+        let (_, text) = cluster.run(0, &command.split(' ').chain(["--require-commit"]).collect::<Vec<_>>())?;
+        assert!(text.contains("nothing was changed"), "{command}: {text}");
+    }
+    assert!(cluster.run(0, &["ban", "list"])?.1.contains("rogue"));
     for (request, body) in [
         ("PUT /api/v1/users", user("ann")),
         ("DELETE /api/v1/users/ann", Value::Null),

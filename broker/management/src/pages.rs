@@ -51,8 +51,8 @@ use forms::{ApiRouter, Fields, PENDING, Submitted, Typed, get_and_post};
 use std::sync::Arc;
 use telemetry::{Caller, Denied, Role, login_of};
 
-const PENDING_NOTICE: &str = "The change is not committed, because no quorum has confirmed it. It is in force here, but \
-    may get lost. Check it when the quorum has returned, and repeat it if necessary.";
+const PENDING_NOTICE: &str = "The change is not committed, because too few nodes have confirmed it. It is in force \
+    here, but other nodes may lack it, and it may get lost. Check it when they have returned, and repeat it if necessary.";
 
 /// Returns the HTTP routes of all dashboard pages, and of their scripts and styles. Forms send their requests to `api`.
 pub(crate) fn router(management: Arc<Management>, api: Router) -> Router {

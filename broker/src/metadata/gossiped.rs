@@ -4,6 +4,7 @@
 //! and can be rolled back.
 
 use super::STORE;
+use super::enabled::{ENABLED, disables};
 use super::released::{expiry_of, key_of, text_of};
 use crate::cluster::shared_settings::{self, Entries};
 use crate::cluster::shared_users::{self, Directory, UserChange};
@@ -186,13 +187,16 @@ impl Gossiped {
             || self.host.replicas(STORE).iter().any(|own| is_majority(&own.voters, own.replica, &agrees))
     }
 
-    /// Returns the names of the route store's other members that `agrees` rejects. An evicted node needs gossip to
-    /// rejoin.
+    /// Returns the names of the route store's other members, and of the absent nodes without a replica, that `agrees`
+    /// rejects. An evicted node needs gossip to rejoin.
     fn members_without(&self, agrees: impl Fn(NodeId) -> bool) -> Vec<String> {
         let Some(status) = &self.status else { return Vec::new() };
         let (me, evicted) = (status.cluster.me().node, status.evicted());
         let replicas = self.host.replicas(STORE);
         let members = replicas.iter().flat_map(|own| own.voters.values().chain(own.learners.values()).copied());
+        let (known, gossiped) = (status.known_nodes.all(), status.cluster.members().borrow().clone());
+        let is_away = |node: &NodeId| !self.is_live(*node) && !status.known_nodes.is_gone(*node, &gossiped);
+        let members = members.chain(known.keys().copied().filter(is_away));
         let serves = |node: NodeId| self.is_live(node) || evicted.iter().all(|gone| gone.node != node);
         let missing: BTreeSet<_> = members.filter(|node| *node != me && serves(*node) && !agrees(*node)).collect();
         missing.into_iter().map(|node| status.name_of(node)).collect()
@@ -239,6 +243,11 @@ impl Interim for Gossiped {
         self.host.log_format().writes() >= LOG_FORMAT
     }
 
+    fn can_confirm(&self, rows: &[(Key, Option<String>)], by: Confirmers) -> bool {
+        let is_live = |node| self.is_live(node);
+        self.has_majority(is_live) && (!needs_all(rows, by) || self.members_without(is_live).is_empty())
+    }
+
     /// Older releases don't record the deletions of tenants, so these are left out.
     async fn write(&self, rows: Vec<(Key, Option<String>)>, by: Confirmers) -> Result<(), InterimError> {
         if rows.iter().any(|(key, _)| key.table == Table::Acl) {
@@ -257,7 +266,7 @@ impl Interim for Gossiped {
             return Err(InterimError::Incomplete(why.to_owned()));
         }
         let missing = self.members_without(has_confirmed);
-        if by == Confirmers::Majority || missing.is_empty() {
+        if !needs_all(&rows, by) || missing.is_empty() {
             return Ok(());
         }
         Err(InterimError::Incomplete(format!(
@@ -265,6 +274,14 @@ impl Interim for Gossiped {
             list(&missing)
         )))
     }
+}
+
+/// Returns whether all members have to confirm a write. The row that disables a tenant may be a mere addition.
+fn needs_all(rows: &[(Key, Option<String>)], by: Confirmers) -> bool {
+    let disables_tenant = |(key, value): &(Key, Option<String>)| {
+        key.table == Table::Settings && key.name == ENABLED && value.as_deref().is_some_and(disables)
+    };
+    by == Confirmers::All || rows.iter().any(disables_tenant)
 }
 
 /// Returns whether the replica `own` and those on the nodes that `agrees` accepts are a majority of `voters`.

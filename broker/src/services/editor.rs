@@ -212,7 +212,7 @@ impl<'a> Editor<'a> {
 
 fn unconfirmed(finding: &str) -> AskError {
     AskError::Failed(format!(
-        "{finding}; however, this node has no quorum and may lack recent changes, so try again or use another node"
+        "{finding}; however, this node reaches too few others and may lack recent changes, so try again or use another node"
     ))
 }
 

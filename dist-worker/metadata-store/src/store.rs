@@ -35,6 +35,11 @@ pub trait Interim: Send + Sync {
     /// Returns whether the import may have begun, so that a write could be missed.
     fn is_frozen(&self) -> bool;
 
+    /// Returns whether the nodes run that have to confirm a [write](Self::write).
+    fn can_confirm(&self, _rows: &[(Key, Option<String>)], _by: Confirmers) -> bool {
+        true
+    }
+
     /// Writes rows on all nodes, or deletes those without a value, and passes them to [`View::set_interim`].
     /// Succeeds only if `by` have confirmed them, or are in reach if there are no rows.
     async fn write(&self, rows: Vec<(Key, Option<String>)>, by: Confirmers) -> Result<(), InterimError>;
@@ -104,7 +109,7 @@ pub enum ChangeError {
     #[error("{0}")]
     InterimRefused(String),
     /// The author requires a commit, and the outcome is [`Outcome::Unconfirmed`]. The change is in force.
-    #[error("{0}")]
+    #[error("the change is in force, but may get lost: {0}")]
     InterimIncomplete(String),
 }
 
@@ -334,6 +339,9 @@ impl Store {
         let (rows, only_adds) =
             self.view.read_committed(|tables| Ok((change.txn.rows(tables)?, change.txn.only_adds(tables)?)))?;
         let by = if only_adds && !change.is_revocation { Confirmers::Majority } else { Confirmers::All };
+        if author.requires_commit && !interim.can_confirm(&rows, by) {
+            return Err(ChangeError::NoQuorum);
+        }
         let why = match interim.write(rows, by).await {
             Ok(()) if matches!(if_confirmed, Outcome::Unconfirmed(_)) || self.precedes_import().await => {
                 return Ok(if_confirmed);
