@@ -82,8 +82,11 @@ async fn delete(
     }
     // If a node does not answer, its sessions are left, and the next question finds that out.
     let ended = ask_all(&*management.cluster, &ask::EndSessionsOfTenant { name: name.clone() }).await;
-    let sessions = ended.all.iter().map(|(_, sessions)| sessions).sum();
-    let Changed { answer, warning, .. } = management.commit(&caller, ask::DeleteTenant { name: name.clone() }).await?;
+    let sessions: u64 = ended.all.iter().map(|(_, sessions)| sessions).sum();
+    let deleted = management.commit(&caller, ask::DeleteTenant { name: name.clone() }).await;
+    let Changed { answer, warning, .. } = deleted.inspect_err(|problem| {
+        audit!(management.gate, &caller, { sessions, }, "began to delete the tenant {name:?}: {problem}");
+    })?;
     let deleted = DeletedTenant { sessions, ..answer };
     let part = if deleted.is_unfinished { "a part of " } else { "" };
     audit!(management.gate, &caller, { sessions, }, "deleted {part}the tenant {name:?}");

@@ -5,6 +5,7 @@ use super::{Management, Role};
 use crate::Problem;
 use crate::ask;
 use crate::model::{Changed, UserEdit};
+use axum::http::StatusCode;
 use schemars::JsonSchema;
 use serde::Deserialize;
 use std::sync::Arc;
@@ -81,7 +82,11 @@ async fn change(management: Arc<Management>, caller: Caller, user: UserEdit) -> 
 
 async fn import(management: Arc<Management>, caller: Caller, users: Vec<UserEdit>) -> Result<Changed<Done>, Problem> {
     let count = users.len();
-    let changed = management.commit(&caller, ask::ImportUsers(users)).await?;
+    let changed = management.commit(&caller, ask::ImportUsers(users)).await.inspect_err(|problem| {
+        if problem.status() == StatusCode::FAILED_DEPENDENCY {
+            audit!(management.gate, &caller, { count, }, "imported a part of {count} users: {problem}");
+        }
+    })?;
     audit!(management.gate, &caller, { count, }, "imported {count} users");
     Ok(changed.with(Done { count }))
 }
