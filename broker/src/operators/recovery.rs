@@ -34,6 +34,9 @@ const SESSIONS_AT_ONCE: usize = 1000;
 const AGREEMENT_DEADLINE: Duration = Duration::from_secs(5);
 /// Time until the members of a range are asked for their state once more, if their answers contradict each other.
 const ASK_AGAIN: Duration = Duration::from_millis(200);
+/// Warning for a survivor that has not seen the import, and so can't name its last change.
+const LOST_IMPORT: &str = "the missing nodes may have completed the upgrade; all changes to users, tokens, bans and \
+                           settings since then are lost, so repeat them";
 
 /// Reason why a range continues without its majority.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -382,6 +385,9 @@ impl Nodes {
             None => self.named(why),
         });
         let may_lose_changes = store == metadata::STORE && survey.refusal.is_none() && !survey.complete;
+        let doubt = doubt(&landscape, survey).filter(|_| survey.refusal.is_none()).map(|risk| self.named(&risk));
+        let is_sealed = self.host.log_format().sealed() >= metadata_store::LOG_FORMAT;
+        let lost_import = may_lose_changes && is_sealed && self.metadata.view().head().is_none();
         let survivor_here = best.map(|best| best.node == self.node.run.node);
         let is_empty = survivor_here == Some(true) && refusal.is_none() && self.lacks_sessions(store, survey.range);
         RangeSurvey {
@@ -396,7 +402,7 @@ impl Nodes {
             lost_at_most: with_unsent(survey.lost_at_most),
             lost_probably: with_unsent(survey.lost_probably),
             last_change_millis: self.metadata.last_change().filter(|_| may_lose_changes),
-            risk: if survey.refusal.is_none() { doubt(&landscape, survey).map(|risk| self.named(&risk)) } else { None },
+            risk: doubt.or_else(|| lost_import.then(|| LOST_IMPORT.to_owned())),
             has_no_replica: is_empty,
             members: survey.members.iter().map(|member| self.describe_answer(&landscape, member)).collect(),
         }
