@@ -207,6 +207,7 @@ fn notes(status: &ClusterStatus, live: &[&NodeStatus], next: &NodeStatus, progra
 fn steps(status: &ClusterStatus, node: &NodeStatus) -> Advice {
     let name = name(node);
     let prepare = match interrupts(status, node) {
+        true if status.nodes.len() > 1 => "Create a backup if you may want to go back (docs/backups.md)".to_owned(),
         true => "Copy its data directory if you may want to go back (docs/backups.md)".to_owned(),
         false => format!("`hermod drain {}` moves its clients and Raft leaderships to other nodes", shell(name)),
     };
@@ -313,5 +314,12 @@ mod tests {
         assert!(plan.may_upgrade && next(&plan) == "upgrade node here:8091", "{plan:?}");
         assert!(plan.notes[0].contains("nothing new can be stored"), "{plan:?}");
         assert!(plan.next.unwrap().to_do[0].contains("Copy its data directory"));
+    }
+
+    #[test]
+    fn a_node_of_a_cluster_is_not_advised_to_copy_its_data_directory() {
+        let node = |id: &str| json!({"id": id, "name": id, "state": "alive", "version": OLD});
+        let plan = Plan::new(&serde_json::from_value(json!({ "nodes": [node("1"), node("2")] })).unwrap(), NEW);
+        assert!(plan.next.unwrap().to_do[0].contains("Create a backup"));
     }
 }
