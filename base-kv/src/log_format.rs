@@ -16,8 +16,8 @@ type Reports = Box<dyn Fn(NodeId) -> u32 + Send + Sync>;
 /// A cluster changes to a newer format in two steps. First every node seals its data directory, so that no older build
 /// can open it again and misread the Raft log. Once all nodes have done that, each may write the new format.
 ///
-/// That decision holds only for the cluster that has made it. A node that joins another cluster falls back to the format
-/// of its new peers.
+/// That decision holds only for the cluster that has made it. A node that joins another cluster falls back to the
+/// format of its new peers.
 pub struct LogFormat {
     /// Data directory of the node. `None` for a simulated disk, which no other build ever opens.
     data_dir: Option<Arc<DataDir>>,

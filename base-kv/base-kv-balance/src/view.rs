@@ -46,7 +46,8 @@ pub(crate) fn replicas(landscape: &Landscape) -> impl Iterator<Item = (NodeId, &
     landscape.nodes.iter().flat_map(|(id, node)| node.replicas.iter().map(move |replica| (*id, node, replica)))
 }
 
-/// Returns a node whose replicas are unknown, and that runs or may return. It may have a range that seems to be missing.
+/// Returns a node whose replicas are unknown, and that runs or may return. It may have a range that seems to be
+/// missing.
 pub(crate) fn unreported(landscape: &Landscape) -> Option<NodeId> {
     let mut nodes = landscape.nodes.iter();
     nodes.find(|(_, node)| !node.known && !matches!(node.liveness, Liveness::Removed(_))).map(|(id, _)| *id)

@@ -338,8 +338,8 @@ impl Host {
         &self.inner.shared.log_format
     }
 
-    /// Sets the replicas of a node that runs release 0.3.0 or an earlier one; `None` if it runs a later one. Such a node
-    /// can tell whether a recovery was a mistake only if the question names its replica.
+    /// Sets the replicas of a node that runs release 0.3.0 or an earlier one; `None` if it runs a later one. Such a
+    /// node can tell whether a recovery was a mistake only if the question names its replica.
     pub fn set_older_replicas(&self, node: NodeId, replicas: Option<Vec<(RangeId, ReplicaId)>>) {
         let mut known = self.inner.shared.older_replicas.lock();
         match replicas {

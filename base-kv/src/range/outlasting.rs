@@ -1,4 +1,5 @@
-//! Asks another node whether it works in a Raft group that outlasts a recovered one, so that the recovery was a mistake.
+//! Asks another node whether it works in a Raft group that outlasts a recovered one, so that the recovery was a
+//! mistake.
 
 use super::replica::{READ_WAIT, Shared};
 use crate::raft::wire::{self, Address, kind, put_range, read_range};
