@@ -212,7 +212,8 @@ impl<'a> Editor<'a> {
 
 fn unconfirmed(finding: &str) -> AskError {
     AskError::Failed(format!(
-        "{finding}; however, this node reaches too few others and may lack recent changes, so try again or use another node"
+        "{finding}; however, this node may lack recent changes, because it has no quorum or a node is missing \
+         during an upgrade, so try again or use another node"
     ))
 }
 
