@@ -63,7 +63,6 @@ impl Unusable {
         Self { directory: directory.to_owned(), cause: Cause::Explained, detail }
     }
 
-    /// Explains why a node without a cluster can't create the Raft group (range) of a store.
     /// The directory has only a part of a cluster's data, and the node has no `clusterConfig`.
     pub(super) fn of_cluster(directory: &Path) -> Self {
         let detail = format!(
@@ -74,6 +73,7 @@ impl Unusable {
         Self { directory: directory.to_owned(), cause: Cause::Explained, detail }
     }
 
+    /// Explains why a node without a cluster can't create the Raft group (range) of a store.
     pub(super) fn range(directory: &Path, error: &ExecuteError) -> Self {
         Self::new(directory, false, error.to_string())
     }
