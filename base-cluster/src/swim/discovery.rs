@@ -37,6 +37,7 @@ const HELLO_LENGTH: usize = 144;
 const WELCOMES_PER_SECOND: u32 = 256;
 /// Pause between two searches while this node is alone.
 pub(super) const SEARCH_PAUSE: Duration = Duration::from_secs(1);
+/// `RangeBootstrapBalancer` lets an empty seed wait for longer than this before it founds a cluster.
 const SEARCH_PAUSE_MAX: Duration = Duration::from_secs(5);
 /// Number of dead nodes to which each search sends a [`Hello`].
 const DEAD_ASKED: usize = 3;

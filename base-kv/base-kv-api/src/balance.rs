@@ -96,7 +96,7 @@ impl RegionState {
 /// The progress of a node in finding its seeds, the configured nodes through which it joins the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Joined {
-    /// The node has no seeds except itself, so it waits for no other node.
+    /// The node has no seeds except itself.
     Alone,
     /// At least a majority of the seeds is alive and has shared its state by gossip. The node itself counts if it is a
     /// seed.

@@ -14,7 +14,8 @@ use std::time::Duration;
 /// and nodes that left count too, because their data may return. Otherwise the live node with the smallest ID creates
 /// the range:
 ///
-/// - at once, if it has no other seeds and sees no other node ([`Joined::Alone`]);
+/// - if it has no other seeds ([`Joined::Alone`]), when no other node has contacted it for six seconds, or the set of
+///   live nodes has not changed for a second;
 /// - when a majority of the seeds is alive and the set of live nodes has not changed for a second
 ///   ([`Joined::Majority`]);
 /// - without a majority of the seeds, only after `bootstrapTimeoutSec` seconds, and never if that option is not set
@@ -41,6 +42,9 @@ pub struct RangeBootstrap {
 
 /// Time for which the set of live nodes must not change before a range is created.
 const STABLE: Duration = Duration::from_secs(1);
+/// Time for which a node without other seeds waits to be contacted. It may be the seed of a running cluster, and have
+/// lost its disk. The nodes of that cluster look for it at least every five seconds.
+const UNSOUGHT: Duration = Duration::from_secs(6);
 
 /// The state that must not change for a while before a range is created: whether this node has found its seeds, which
 /// nodes are alive, and how often each of them has been started.
@@ -139,10 +143,13 @@ impl Balancer for RangeBootstrap {
                 maker.map_or_else(|| "a node that is not shutting down".to_owned(), |node| format!("node {node}"));
             return self.wait(SOON, format!("range {id}: waits for {who} to create it"));
         }
-        let stable = if landscape.joined == Joined::Alone && alive().count() == 1 { Duration::ZERO } else { STABLE };
+        let (stable, why) = if landscape.joined == Joined::Alone && alive().count() == 1 {
+            (UNSOUGHT, "waits a few seconds in case this node is the seed of a running cluster")
+        } else {
+            (STABLE, "waits until the set of live nodes has not changed for a second")
+        };
         if let Some(left) = stable.checked_sub(lasting).filter(|left| !left.is_zero()) {
-            return self
-                .wait(left, format!("range {id}: waits until the set of live nodes has not changed for a second"));
+            return self.wait(left, format!("range {id}: {why}"));
         }
         self.why = match landscape.joined {
             Joined::Alone => format!("no node has range {id}, and this node has no other seeds"),

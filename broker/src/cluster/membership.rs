@@ -274,8 +274,8 @@ async fn warn_if_only_seed(cluster: Cluster, stop: CancellationToken) {
     let has_peer = async { members.wait_for(|members| members.live_peers().next().is_some()).await.is_ok() };
     if stop.run_until_cancelled(has_peer).await == Some(true) && *cluster.joined().borrow() == Joined::Alone {
         warn!(
-            "this node has no seed but itself, so it would found a new cluster if it started with an empty disk; add \
-             the other nodes to clusterConfig.seedEndpoints"
+            "this node has no seed but itself, so it would found a new cluster if it started with an empty disk while \
+             the other nodes are unreachable; add them to clusterConfig.seedEndpoints"
         );
     }
     stop.cancelled().await;

@@ -134,11 +134,12 @@ pub(crate) fn is_quiet(decision: &Decision) -> bool {
 }
 
 #[test]
-fn who_has_nobody_to_wait_for_makes_the_range_at_once() {
+fn a_node_without_other_seeds_creates_the_range_after_a_running_cluster_would_have_found_it() {
     let mut balancer = RangeBootstrap::new(BTreeSet::from([0]), Some(seconds(5)));
     let landscape = Landscape { joined: Joined::Alone, ..nodes(1) };
-    assert_eq!(balancer.balance(Duration::ZERO, &landscape), Decision::Now(Command::Bootstrap { id: 0 }));
-    assert_eq!(balancer.balance(seconds(1), &range(1, &[1], &[])), Decision::Idle);
+    assert_eq!(balancer.balance(Duration::ZERO, &landscape), Decision::WakeAfter(seconds(6)));
+    assert_eq!(balancer.balance(seconds(6), &landscape), Decision::Now(Command::Bootstrap { id: 0 }));
+    assert_eq!(balancer.balance(seconds(7), &range(1, &[1], &[])), Decision::Idle);
 }
 
 #[test]
