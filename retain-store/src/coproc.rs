@@ -78,6 +78,8 @@ pub struct RetainFigures {
     payload_bytes: AtomicU64,
     newest_stamp: AtomicU64,
     leads: AtomicBool,
+    /// See [`RetainStore::outdated`](crate::RetainStore::outdated).
+    pub(crate) outdated: AtomicU64,
     pub(crate) order: Order,
     pub(crate) generations: Generations,
 }

@@ -14,6 +14,7 @@ use base_types::{Clock, ConnectionOrder, Message, TenantId, TopicFilter, TopicNa
 use bytes::{Bytes, BytesMut};
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -91,12 +92,15 @@ impl RetainStore {
         };
         // A refused change is not repeated here, because it might overtake a later change of the same topic.
         let change = self.range.mutate(self.guard(tenant, encode(tenant, message, &sent, topics_max)));
-        let (clock, began) = (Arc::clone(&self.clock), self.clock.now());
+        let (clock, began, figures) = (Arc::clone(&self.clock), self.clock.now(), Arc::clone(&self.figures));
         async move {
             match reply(change.await)? {
                 // The change was on its way for so long that it counts as applied, and then replaced by a later one.
                 // After a shorter time, a refusal means that a clock is wrong, and is an error.
-                Reply::Outdated if waited + clock.now().duration_since(began) >= CLEARLY_LATER => Ok(()),
+                Reply::Outdated if waited + clock.now().duration_since(began) >= CLEARLY_LATER => {
+                    figures.outdated.fetch_add(1, Ordering::Relaxed);
+                    Ok(())
+                }
                 reply => changed(reply, topics_max),
             }
         }
@@ -517,6 +521,11 @@ impl RetainStore {
     /// Returns how many topics in the cluster have a retained message. Every node has them all.
     pub fn topic_count(&self) -> usize {
         self.figures.topics()
+    }
+
+    /// Returns how many delayed messages this node has accepted but discarded, because their topic had a newer one.
+    pub fn outdated(&self) -> u64 {
+        self.figures.outdated.load(Ordering::Relaxed)
     }
 
     /// Returns the total size of the payloads of all retained messages, in bytes.

@@ -399,7 +399,7 @@ async fn what_was_long_on_its_way_counts_as_set_and_replaced() {
     let late = behind.retain(&tenant("t"), Arc::new(of("d", message("a", "late", None))), live(1));
     clock.advance(CLEARLY_LATER);
     range.release();
-    assert_eq!(late.await, Ok(()));
+    assert_eq!((late.await, behind.outdated()), (Ok(()), 1));
     assert_eq!(payloads(&ahead, "a"), ["ahead"]);
 }
 

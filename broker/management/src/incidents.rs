@@ -428,6 +428,7 @@ pub fn advice(cause: &str) -> &'static str {
         "stream_refused" => "Finish the restore of the stream, or raise its size with `hermod stream change`.",
         "tenant_disabled" => "Do nothing if the tenant is disabled on purpose.",
         "will_outdated" => "Do nothing: the will would have reported a client as gone that has returned.",
+        "retained_outdated" => "Do nothing: subscribers have received the newer message.",
         "bridge_left_out" => "Read the warnings in the log of the node that `hermod bridges` names.",
         "disk_alarm" => "Free space on the disk with the data directory.",
         "session_ended" => "Raise MaxSessionExpirySeconds, or the session expiry that the client requests.",

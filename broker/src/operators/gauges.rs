@@ -117,6 +117,7 @@ fn read_stores(node: &Node, out: &mut Samples) {
         (counters::STREAM_SKIPPED, inboxes.skipped_unread),
         (counters::STREAM_REFUSED, inboxes.missed_streams),
         (counters::WILL_OUTDATED, inboxes.outdated_wills),
+        (counters::RETAINED_OUTDATED, node.retain.outdated()),
     ] {
         out.add(&table::DROPPED, &[cause], count as f64);
     }

@@ -16,6 +16,9 @@ pub(crate) const WILL_NOT_AUTHORIZED: &str = "will_not_authorized";
 /// Dropped will: it is in an archive or a backup, and its client has connected again. Each will counts once, however
 /// many subscribers it has.
 pub const WILL_OUTDATED: &str = "will_outdated";
+/// Dropped retained message: it was delayed, and its topic has a newer one. It counts once, however many subscribers it
+/// has.
+pub const RETAINED_OUTDATED: &str = "retained_outdated";
 /// Dropped message: the receiving client reads messages with QoS 0 too slowly.
 pub(crate) const SLOW_RECEIVER: &str = "slow_receiver";
 /// Dropped message: it has QoS 0, and matched a persistent session that is not connected.

@@ -115,6 +115,7 @@ fn in_words(cause: &str) -> &'static str {
         "stream_refused" => "A stream was being restored, or too small for the message",
         "tenant_disabled" => "The will or message belongs to a disabled or deleted tenant",
         "will_outdated" => "The will was in an archive or a backup, and its client had reconnected",
+        "retained_outdated" => "The retained message was delayed, and its topic already had a newer one",
         "bridge_left_out" => "A bridge did not forward the message",
         "disk_alarm" => "The disk was too full: delivered, but not retained",
         "not_authorized" => "The ACL denied the message",

@@ -36,7 +36,8 @@ pub(super) fn dropped(apis: &[SocketAddr]) -> u64 {
         apis.iter().filter_map(|api| http_get(*api, "/metrics", SETTLES).ok()).map(|it| it.1).collect();
     let counters = metrics.lines().filter(|line| line.starts_with("hermod_messages_dropped_total{"));
     // These causes count messages that P1 owes to nobody, and would hide a real loss.
-    let unrelated = ["node_away", "session_ended", "offline_qos0", "unavailable", "will_not_authorized"];
+    let unrelated =
+        ["node_away", "session_ended", "offline_qos0", "unavailable", "will_not_authorized", "retained_outdated"];
     counters
         .filter(|line| !unrelated.iter().any(|cause| line.contains(cause)))
         .filter_map(|line| line.rsplit(' ').next()?.parse::<u64>().ok())
