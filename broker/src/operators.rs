@@ -47,7 +47,7 @@ use bytes::Bytes;
 use figures::Reported;
 use hermod_data_path::delivery::node::Node;
 use hermod_data_path::delivery::routes::RouteSearch;
-use management::model::{BackupOptions, Changed, Listener, Restored};
+use management::model::{BackupOptions, Changed, EventKind, Listener, Restored};
 use management::{Ask, ask};
 use management::{AskError, NodeName, Question};
 use metadata_store::Version;
@@ -407,9 +407,16 @@ impl management::Cluster for Nodes {
 
     async fn change(&self, caller: &Caller, question: Question) -> Result<Changed<Value>, AskError> {
         let editor = Editor::new(&self.metadata.store, self.membership.as_deref(), self.services.tokens.author(caller));
+        let audit = editor.audit_guard(|text| {
+            tracing::info!(target: telemetry::AUDIT, by = %caller, "{text}");
+            let text = format!("{} {text}", caller.name);
+            self.node.events.record_node(self.node.calendar.wall(), EventKind::Changed, text);
+        });
         let answer = self.answer_with(&editor, question).await.map_err(|error| editor.doubt_absence(error));
         let warning = editor.finish().await;
-        Ok(Changed::new(answer?, warning))
+        let changed = Changed::new(answer?, warning);
+        audit.dismiss();
+        Ok(changed)
     }
 
     async fn confirm_token(&self, caller: &Caller) -> Result<(), AskError> {

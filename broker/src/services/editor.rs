@@ -4,6 +4,7 @@ use super::tenants::is_disabled;
 use super::{peers, recheck};
 use crate::cluster::Membership;
 use axum::http::StatusCode;
+use base_kv_api::MutateError;
 use base_types::{TenantId, WallMs};
 use futures_util::future::join_all;
 use management::words::{count, list, shell};
@@ -29,11 +30,39 @@ pub(crate) struct Editor<'a> {
     author: Author,
     /// Outcome of the last change that has to be announced.
     outcome: Mutex<Outcome>,
+    /// Description of the last change that has taken effect, or may have.
+    submitted: Mutex<Option<String>>,
+}
+
+/// Reports the last change of a request that fails or is abandoned, because its handler then records nothing.
+pub(crate) struct AuditGuard<'a, F: Fn(String)> {
+    submitted: &'a Mutex<Option<String>>,
+    report: F,
+}
+
+impl<F: Fn(String)> AuditGuard<'_, F> {
+    /// Leaves the report to the handler of the request.
+    pub(crate) fn dismiss(self) {
+        *self.submitted.lock() = None;
+    }
+}
+
+impl<F: Fn(String)> Drop for AuditGuard<'_, F> {
+    fn drop(&mut self) {
+        if let Some(what) = self.submitted.lock().take() {
+            (self.report)(format!("sent a request that did not finish; its change to {what} may be in force"));
+        }
+    }
 }
 
 impl<'a> Editor<'a> {
     pub(crate) fn new(store: &'a Store, membership: Option<&'a Membership>, author: Author) -> Self {
-        Self { store, membership, author, outcome: Mutex::new(Outcome::Unchanged) }
+        Self { store, membership, author, outcome: Mutex::new(Outcome::Unchanged), submitted: Mutex::default() }
+    }
+
+    /// Returns a guard that passes a text for the audit log to `report`.
+    pub(crate) fn audit_guard<F: Fn(String)>(&self, report: F) -> AuditGuard<'_, F> {
+        AuditGuard { submitted: &self.submitted, report }
     }
 
     /// Returns an editor for changes that no token stands behind, and that must not stay pending.
@@ -58,9 +87,17 @@ impl<'a> Editor<'a> {
                 let why = format!("the tenant {:?} is disabled, so its tokens can only read", tenant.as_str());
                 return Err(AskError::Status(StatusCode::FORBIDDEN, why));
             }
-            plan(draft)
+            plan(draft).inspect(|_| *self.submitted.lock() = Some(what.to_owned()))
         };
+        let before = self.submitted.lock().clone();
         let changed = Box::pin(self.store.change(&self.author, what, plan)).await;
+        let may_be_in_force = match &changed {
+            Ok(planned) => planned.as_ref().is_ok_and(|(_, outcome)| !matches!(outcome, Outcome::Unchanged)),
+            Err(error) => matches!(error, ChangeError::InterimIncomplete(_) | ChangeError::Range(MutateError::Unknown)),
+        };
+        if !may_be_in_force {
+            *self.submitted.lock() = before;
+        }
         let (value, outcome) = changed.map_err(|error| self.explain(error))??;
         if !matches!(outcome, Outcome::Unchanged | Outcome::Replicated) {
             *self.outcome.lock() = outcome;
@@ -152,7 +189,7 @@ impl<'a> Editor<'a> {
     }
 
     /// Waits until the changes are in force on all live nodes. Returns a warning if they are not committed.
-    pub(crate) async fn finish(self) -> Option<String> {
+    pub(crate) async fn finish(&self) -> Option<String> {
         let outcome = self.outcome.lock().clone();
         let details = match outcome {
             Outcome::Unchanged | Outcome::Replicated => return None,

@@ -84,12 +84,6 @@ enum TokenCheck {
     Own,
 }
 
-/// Finishes a request even if its sender hangs up, so that no committed change lacks its entry in the audit log.
-async fn run_to_end(request: Request, next: Next) -> Response {
-    let finished = base_task::isolated("change of settings").spawn(next.run(request)).await;
-    finished.unwrap_or_else(|error| Problem::Unavailable(error.to_string()).into_response())
-}
-
 impl Route {
     /// Creates an HTTP route, which needs a handler. `summary` describes its effect, and begins with a verb.
     pub(super) fn new(
@@ -211,8 +205,7 @@ impl Route {
     /// Lets requests have the parameter [`REQUIRE_COMMIT`]. The route must respond with [`Changed`]. Its change may
     /// stay pending, and the commit checks the token.
     pub(super) fn commits(self) -> Self {
-        let handler = self.handler.layer(from_fn(take_require_commit));
-        Self { commits: true, handler: handler.layer(from_fn(run_to_end)), ..self }.checks_token()
+        Self { commits: true, handler: self.handler.layer(from_fn(take_require_commit)), ..self }.checks_token()
     }
 
     /// Lets a write work on a node without quorum. Such a node accepts a removed token for the whole cluster, unless it

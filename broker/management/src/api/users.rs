@@ -5,7 +5,6 @@ use super::{Management, Role};
 use crate::Problem;
 use crate::ask;
 use crate::model::{Changed, UserEdit};
-use axum::http::StatusCode;
 use schemars::JsonSchema;
 use serde::Deserialize;
 use std::sync::Arc;
@@ -82,11 +81,7 @@ async fn change(management: Arc<Management>, caller: Caller, user: UserEdit) -> 
 
 async fn import(management: Arc<Management>, caller: Caller, users: Vec<UserEdit>) -> Result<Changed<Done>, Problem> {
     let count = users.len();
-    let changed = management.commit(&caller, ask::ImportUsers(users)).await.inspect_err(|problem| {
-        if problem.status() == StatusCode::FAILED_DEPENDENCY {
-            audit!(management.gate, &caller, { count, }, "imported a part of {count} users: {problem}");
-        }
-    })?;
+    let changed = management.commit(&caller, ask::ImportUsers(users)).await?;
     audit!(management.gate, &caller, { count, }, "imported {count} users");
     Ok(changed.with(Done { count }))
 }

@@ -10,7 +10,6 @@ use axum::extract::ConnectInfo;
 use axum::http::request::Builder;
 use axum::http::{Request, StatusCode};
 use axum::response::Response;
-use futures_util::FutureExt;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use std::net::SocketAddr;
@@ -31,9 +30,6 @@ impl Cluster for Recorder {
 
     async fn ask(&self, _: &NodeName, question: Question) -> Result<Value, AskError> {
         let whole = json!(question);
-        if whole.to_string().contains("slow") {
-            tokio::task::yield_now().await;
-        }
         let question = if let Question::OfTenant { question, .. } = question { *question } else { question };
         let answer = match question {
             Question::Health => return Ok(json!(Health::default())),
@@ -361,18 +357,6 @@ async fn the_list_of_all_bans_removes_a_ban_of_the_tenant_that_its_row_names() {
     let form = "do=remove&kind=user&value=a&of=acme";
     let (status, _, changes) = Dashboard::new().submit("administer", OWN, "/ui/bans", form).await;
     assert!(status == StatusCode::SEE_OTHER && changes.to_string().contains("acme"), "{status}: {changes}");
-}
-
-#[tokio::test]
-async fn a_change_is_finished_although_its_sender_hangs_up() {
-    let dashboard = Dashboard::new();
-    let submitted = dashboard.submit("administer", OWN, "/ui/bans", "do=remove&kind=user&value=slow");
-    assert!(submitted.now_or_never().is_none());
-    // On this runtime, each yield lets all other tasks take a step.
-    for _ in 0..10 {
-        tokio::task::yield_now().await;
-    }
-    assert_eq!(dashboard.1.0.lock().len(), 1);
 }
 
 #[tokio::test]

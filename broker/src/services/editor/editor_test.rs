@@ -85,6 +85,25 @@ fn key(table: Table, name: &str) -> Key {
 }
 
 #[tokio::test(start_paused = true)]
+async fn an_unfinished_request_is_audited_only_if_it_has_changed_something() {
+    let nodes = Partition::new().await;
+    let add = |draft: &mut Draft<'_>| draft.put(key(Table::Users, "ann"), "{}".to_owned(), None);
+    for (store, is_finished, reports) in
+        [(&nodes.leader, false, 1), (&nodes.leader, true, 0), (&nodes.cut_off, false, 0)]
+    {
+        let (editor, texts) = (Editor::committing(store, None), Mutex::new(Vec::new()));
+        let audit = editor.audit_guard(|text| texts.lock().push(text));
+        drop(change(&editor, add).await);
+        if is_finished {
+            audit.dismiss()
+        } else {
+            drop(audit)
+        }
+        assert_eq!(texts.lock().len(), reports, "{texts:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_pending_deletion_spares_a_later_tenant_with_the_same_name() {
     let (nodes, token, enabled) = (Partition::new().await, key(Table::Tokens, "new"), key(Table::Settings, "Enabled"));
     nodes.commit(|draft| begin_deletion(draft, &acme())).await;
