@@ -94,6 +94,7 @@ pub(crate) async fn start(
             config.data_dir.display()
         );
     }
+    metadata::check_files(&config.data_dir).map_err(|error| Unusable::file(&config.data_dir, in_cluster, &error))?;
     let network = Network::start(me, loaded, sockets.cluster).await?;
 
     // Open the stores. In a cluster, the balancers create the missing Raft groups.

@@ -2,6 +2,7 @@
 //! (`docs/decisions/metadata.md`). The crate `metadata-store` has the tables; this module connects them to gossip, to
 //! the node's conditions, and to the files of earlier releases.
 
+mod damage;
 pub(crate) mod enabled;
 mod gossiped;
 pub(crate) mod losses;
@@ -10,6 +11,8 @@ mod pending;
 pub(crate) mod released;
 pub(crate) mod undone;
 mod users;
+
+pub(crate) use damage::check_files;
 
 use crate::cluster::Membership;
 use base_kv::{Host, Range};

@@ -435,6 +435,26 @@ fn an_upgrade_waits_until_the_nodes_that_a_recovery_has_dropped_are_evicted() ->
 }
 
 #[test]
+fn only_a_node_with_intact_bans_ends_the_refusal_of_damaged_and_new_nodes() -> io::Result<()> {
+    let (net, scratch) = (Net::loopback(5), released::unpack(&released::folder().join("0.3.0-cluster.tar.gz"))?);
+    let mut cluster = Cluster::prepare(&net, ClusterSetup::of(5)?.in_eight_ranges(), scratch.path())?;
+    let (damaged, intact, new) = ([0, 1, 2], 3, 4);
+    damaged.iter().try_for_each(|node| fs::write(cluster.data(*node).join("bans.json"), "{"))?;
+    damaged.into_iter().chain([new]).try_for_each(|node| cluster.launch(node))?;
+    for node in [new].into_iter().chain(damaged) {
+        wait_until("the node reports the damage", LIMIT, || {
+            Ok(cluster.unready(node).is_some_and(|why| why.contains("users or bans is damaged")))
+        })?;
+    }
+    assert!(cluster.data(new).join("bans.damaged").exists());
+
+    cluster.launch(intact)?;
+    wait_until("all nodes are ready", LIMIT, || Ok((0..5).all(|node| cluster.unready(node).is_none())))?;
+    assert_eq!(connack(cluster.mqtt(new), "rogue"), Some(0x8a));
+    Ok(())
+}
+
+#[test]
 fn an_upgraded_node_with_damaged_bans_refuses_clients_and_says_why() -> io::Result<()> {
     let (net, scratch) = (Net::loopback(1), released::unpack(&released::folder().join("0.3.0-stopped.tar.gz"))?);
     let data = scratch.path().join("node1");

@@ -190,8 +190,8 @@ conditions! {
         row("access", Critical, Node, "this node accepts no clients, because a file with users or bans is damaged")
         .blocks(&[Ready, Connect, Will])
         .remedy(
-            "Stop the node, restore the file if you have a copy, delete the one that ends with .damaged in the data \
-             directory, and start the node",
+            "Start a node that has intact files. If there is none, stop the node, restore the file if you have a copy, \
+             delete the one that ends with .damaged in the data directory, and start the node",
         );
     Stopping "stopping" => row("clients", Warning, Local, "this node accepts no clients, because it is being stopped")
         .blocks(&[Ready])

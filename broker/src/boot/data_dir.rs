@@ -73,6 +73,10 @@ impl Unusable {
         Self { directory: directory.to_owned(), cause: Cause::Explained, detail }
     }
 
+    pub(super) fn file(directory: &Path, in_cluster: bool, error: &std::io::Error) -> Self {
+        Self::new(directory, in_cluster, error.to_string())
+    }
+
     /// Explains why a node without a cluster can't create the Raft group (range) of a store.
     pub(super) fn range(directory: &Path, error: &ExecuteError) -> Self {
         Self::new(directory, false, error.to_string())

@@ -53,6 +53,11 @@ pub(super) fn publish_at_start(cluster: &Cluster, host: &Host) {
     }
 }
 
+/// Returns whether this node has started without a replica.
+pub(crate) fn has_started_empty(cluster: &Cluster) -> bool {
+    Lineages::of(cluster).at_start.is_none()
+}
+
 /// Returns the other live nodes that have a replica of this lineage, or have not reported their replicas yet.
 pub(crate) fn peers_of_lineage(cluster: &Cluster, lineage: Option<u64>) -> Vec<NodeId> {
     let (members, facts) = (cluster.members().borrow().clone(), cluster.facts().borrow().clone());

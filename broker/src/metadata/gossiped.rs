@@ -4,6 +4,7 @@
 //! and can be rolled back.
 
 use super::STORE;
+use super::damage::{DAMAGED, Damage};
 use super::enabled::{ENABLED, disables};
 use super::released::{expiry_of, key_of, text_of};
 use crate::cluster::shared_settings::{self, Entries};
@@ -21,10 +22,9 @@ use parking_lot::Mutex;
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
-use tracing::warn;
 
 /// The tables besides the users, each with its name in gossip and the number of rows that older releases accept.
 const SETTINGS: [(Table, &str, usize); 4] = [
@@ -35,8 +35,6 @@ const SETTINGS: [(Table, &str, usize); 4] = [
 ];
 /// Maximum number of users in one call to another node.
 const USERS_PER_CALL: usize = 1000;
-/// Extension of a damaged file. It marks the damage until an operator deletes the file.
-const DAMAGED: &str = "damaged";
 
 /// Components of this node that [`Gossiped::open`] needs.
 pub(super) struct Parts {
@@ -57,8 +55,7 @@ impl Parts {
 pub(super) struct Gossiped {
     settings: [(Table, Arc<SharedSettings>); SETTINGS.len()],
     pub(super) users: Arc<SharedUsers>,
-    /// Files that were damaged.
-    pub(super) damaged: Vec<PathBuf>,
+    pub(super) damage: Damage,
     view: Arc<View>,
     host: Arc<Host>,
     /// `None` on a node without a cluster.
@@ -71,15 +68,12 @@ impl Gossiped {
     /// Reads the files, and shows their rows in the view.
     pub(super) fn open(parts @ Parts { store, host, mesh, status, data_dir }: &Parts) -> Arc<Self> {
         let cluster = parts.cluster().cloned();
-        let files = SETTINGS.iter().map(|(_, name, _)| shared_settings::file(name, data_dir));
-        let settings = files.filter(|file| mark_damage(file, shared_settings::is_readable));
-        let users = shared_users::files(data_dir).filter(|file| mark_damage(file, shared_users::is_readable));
-        let damaged = settings.chain(users).collect();
+        let damage = Damage::find(parts);
         let open = |name, max| SharedSettings::open(name, max, data_dir, mesh.me().node, cluster.clone());
         let gossiped = Arc::new(Self {
             settings: SETTINGS.map(|(table, name, max)| (table, open(name, max))),
             users: SharedUsers::open(data_dir, Arc::clone(mesh), cluster.clone()),
-            damaged,
+            damage,
             view: Arc::clone(store.view()),
             host: Arc::clone(host),
             status: status.clone(),
@@ -164,7 +158,8 @@ impl Gossiped {
     /// Stops sharing the rows, and moves their files to the archive. Blocks.
     pub(super) fn archive(&self, parts: &Parts) -> io::Result<()> {
         let (cluster, data_dir) = (parts.cluster(), &parts.data_dir);
-        let has_users = !self.users.users().borrow().is_empty() || !self.damaged.is_empty();
+        let has_damaged_users = shared_users::files(data_dir).any(|file| file.with_extension(DAMAGED).exists());
+        let has_users = !self.users.users().borrow().is_empty() || has_damaged_users;
         self.users.forget();
         let mut files = vec![(shared_users::KEY, data_dir.join(shared_users::FOLDER), has_users)];
         for ((_, name, _), (_, settings)) in SETTINGS.iter().zip(&self.settings) {
@@ -301,22 +296,9 @@ pub(super) fn user_row(account: &Value, version: (u64, NodeId)) -> Option<Row> {
     row(account, version).map(|row| Row { created: Version { number: 0, node: NodeId(0) }, ..row })
 }
 
-/// Renames a damaged file, so that gossip does not overwrite it. Returns whether the file is or was damaged.
-fn mark_damage(file: &Path, is_readable: fn(&[u8]) -> bool) -> bool {
-    let marked = file.with_extension(DAMAGED);
-    let Ok(exists) = file.try_exists().inspect_err(|error| {
-        warn!(%error, "can't look for {}; check the permissions of its directory, and restart this node", file.display());
-    }) else {
-        return true;
-    };
-    if !exists || std::fs::read(file).is_ok_and(|bytes| is_readable(&bytes)) {
-        return marked.exists();
-    }
-    warn!(path = %file.display(), "the file {} is damaged; this node needs its content from another node", file.display());
-    if let Err(error) = std::fs::rename(file, &marked) {
-        warn!(%error, "can't rename the damaged file {}; check the disk", file.display());
-    }
-    true
+/// Returns the gossip keys of the [`SETTINGS`], which are also the names of their files.
+pub(super) fn names() -> impl Iterator<Item = &'static str> {
+    SETTINGS.into_iter().map(|(_, name, _)| name)
 }
 
 #[cfg(test)]
@@ -332,15 +314,5 @@ mod tests {
         assert!(suffice(1, 1, &[]) && suffice(3, 1, &[3]) && suffice(3, 4, &[1, 2]));
         assert!(!suffice(3, 1, &[]) && !suffice(3, 1, &[1, 4, 5]) && !suffice(3, 4, &[1]));
         assert!(!suffice(4, 1, &[2]) && !suffice(0, 1, &[2]));
-    }
-
-    #[test]
-    fn a_file_that_cannot_be_looked_for_does_not_count_as_absent() {
-        let directory = tempfile::tempdir().unwrap();
-        let folder = directory.path().join("users");
-        assert!(!mark_damage(&folder.join("00.json"), |_| true));
-        // Unlike a lack of permission, this stops root too.
-        std::os::unix::fs::symlink(&folder, &folder).unwrap();
-        assert!(mark_damage(&folder.join("00.json"), |_| true));
     }
 }

@@ -9,6 +9,7 @@
 //! A new cluster takes the same steps without any rows.
 
 use super::Metadata;
+use super::damage::Damage;
 use super::gossiped::{Gossiped, Parts};
 use crate::cluster::{awaited_nodes, peers_of_lineage};
 use base_kv::Role;
@@ -42,7 +43,6 @@ const ROWS_PER_READ: usize = 1000;
 #[serde(rename_all = "camelCase")]
 struct Report {
     digest: u64,
-    is_damaged: bool,
 }
 
 pub(super) struct Migration {
@@ -92,6 +92,11 @@ impl Metadata {
                 let refilled = stop.run_until_cancelled(async {
                     gossiped.catch_up().await;
                     self.view().resume_interim();
+                    while !Damage::has_source(&self.migration.parts) {
+                        sleep(POLL_INTERVAL).await;
+                    }
+                    gossiped.catch_up().await;
+                    gossiped.damage.repair(&self.migration.parts).await;
                 });
                 let imported = async {
                     self.bring_about_import(&gossiped).await;
@@ -134,7 +139,7 @@ impl Metadata {
                 }
                 gossiped.show_changes();
                 let digest = gossiped.digest(self.node.calendar.wall());
-                let report = Report { digest, is_damaged: !gossiped.damaged.is_empty() };
+                let report = Report { digest };
                 if reported.replace(report) != Some(report) {
                     self.publish_report(report);
                 }
@@ -173,11 +178,9 @@ impl Metadata {
         (!has_majority).then(|| "this node gets no gossip from a majority of the route store's voters".to_owned())
     }
 
-    /// Refuses clients, and returns true, if a file is damaged and no other node can replace its content. Otherwise a
-    /// banned client could connect (P8).
+    /// Refuses clients, and returns true, while this node lacks the rows of a [damaged](super::damage) file.
     fn check_damage(&self, gossiped: &Gossiped) -> bool {
-        let is_damaged = |(_, report): &(NodeId, Option<Report>)| report.is_some_and(|it| it.is_damaged);
-        let is_lost = !gossiped.damaged.is_empty() && self.reports().iter().all(is_damaged);
+        let is_lost = gossiped.damage.lacks_rows(&self.migration.parts);
         self.node.conditions.set(Condition::AccessDamaged, is_lost);
         is_lost
     }
@@ -203,6 +206,7 @@ impl Metadata {
         self.migration.set(None);
         self.node.conditions.set(Condition::AccessDamaged, false);
         self.migration.parts.cluster().iter().for_each(|cluster| cluster.retract(KEY));
+        Damage::retract(&self.migration.parts);
         // From now on, the view won't fall back to the interim rows.
         self.refresh();
         let (parts, node) = (Arc::clone(&self.migration.parts), Arc::clone(&self.node));
