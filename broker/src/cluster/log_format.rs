@@ -186,16 +186,11 @@ async fn take(format: &LogFormat, step: Step) -> Result<(), OpenError> {
     }
 }
 
-/// Returns the nodes that are down and delay the switch, once all live nodes can read the newest format.
+/// Returns the nodes that are down and delay the switch. Until then, they also keep revocations from being committed.
 pub(crate) fn awaited_nodes(status: &Status) -> Vec<NodeId> {
     let (members, facts) = (status.cluster.members().borrow().clone(), status.cluster.facts().borrow().clone());
-    let (live, down): (Vec<_>, Vec<_>) =
-        readers(status, &members, &facts).0.into_iter().partition(|(node, _)| is_live(&members, *node));
-    if live.iter().any(|(_, formats)| formats.reads < NEWEST_LOG_FORMAT) {
-        return Vec::new();
-    }
-    let unsealed = down.into_iter().filter(|(_, formats)| formats.sealed < NEWEST_LOG_FORMAT);
-    unsealed.map(|(node, _)| node).collect()
+    let down = readers(status, &members, &facts).0.into_iter().filter(|(node, _)| !is_live(&members, *node));
+    down.filter(|(_, formats)| formats.sealed < NEWEST_LOG_FORMAT).map(|(node, _)| node).collect()
 }
 
 /// Returns the newest format that each history has switched to, or 0 if no peer is in the `own` cluster. `peers` has

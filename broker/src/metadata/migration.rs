@@ -160,6 +160,10 @@ impl Metadata {
                 let names: Vec<_> = awaited_nodes(&membership.status).into_iter().map(name).collect();
                 let awaited = Some(names).filter(|names| !names.is_empty());
                 self.migration.wait_because(awaited.map(|names| format!("the upgrade waits for {}", list(&names))));
+            } else {
+                let why = "the data of this node still lists other nodes; start it once with clusterConfig, and run \
+                           `hermod status` to see which nodes to evict";
+                self.migration.wait_because(Some(why.to_owned()));
             }
             sleep(POLL_INTERVAL).await;
         }
