@@ -8,12 +8,13 @@
 //!
 //! Another cluster, or a recovery that is later undone, may have switched without the older nodes. So a node follows
 //! the switch of other nodes only if all histories that it sees have made it.
-//!
-//! Nodes of release 0.0.0 can't read the oldest format that this release writes. So a node stores nothing, and accepts
-//! no clients, until it knows that all nodes run a later release.
 
-use super::STORES;
-use super::facts::{ABOUT, LOG_FORMAT, LogFormats, decode_replicas, replicas_key};
+mod first_release;
+mod older_replicas;
+
+pub(super) use first_release::missing_upgrades;
+
+use super::facts::{LOG_FORMAT, LogFormats, decode_replicas, replicas_key};
 use super::known_nodes::LastSeen;
 use super::lineage::STORE;
 use super::shared_settings::SharedSettings;
@@ -102,11 +103,8 @@ pub(super) async fn run(status: Arc<Status>, settings: [Arc<SharedSettings>; 2],
     let (mut members, mut facts) = (cluster.members(), cluster.facts());
     let mut known = BTreeSet::new();
     loop {
-        let found = first_releases(&cluster.members().borrow(), &cluster.facts().borrow());
-        for node in found.into_iter().filter(|node| known.insert(*node)) {
-            warn!(%node, "{}", of_first_release(&status.name_of(node)));
-        }
-        note_older_replicas(&status);
+        first_release::warn_of_new(&status, &mut known);
+        older_replicas::note(&status);
         let is_done = format.writes() == NEWEST_LOG_FORMAT;
         if !is_done && let Some(step) = next_step(&status) {
             // The switch has left this node out, so it may have accepted changes from API tokens that were removed.
@@ -132,21 +130,6 @@ pub(super) async fn run(status: Arc<Status>, settings: [Arc<SharedSettings>; 2],
             _ = members.changed(), if !is_done => {}
             _ = facts.changed(), if !is_done => {}
             () = sleep(LOOK_AGAIN) => {}
-        }
-    }
-}
-
-/// Passes the replicas of the nodes with an older release to the host, which keeps them longer than gossip does.
-fn note_older_replicas(status: &Status) {
-    let facts = status.cluster.facts().borrow().clone();
-    for node in facts.iter().map(|node| node.run().node).filter(|node| facts.get(*node, LOG_FORMAT).is_some()) {
-        let replicas = |store| decode_replicas(facts.get(node, &replicas_key(store))?.clone()).ok();
-        let is_older = published(&facts, node).reads < NEWEST_LOG_FORMAT;
-        if !is_older {
-            status.host.set_older_replicas(node, None);
-        } else if let Some(replicas) = STORES.into_iter().map(replicas).collect::<Option<Vec<_>>>() {
-            let ids = replicas.iter().flatten().map(|it| (it.range, it.replica));
-            status.host.set_older_replicas(node, Some(ids.collect()));
         }
     }
 }
@@ -258,87 +241,10 @@ fn is_live(members: &Members, node: NodeId) -> bool {
     members.get(node).is_some_and(|member| member.state.is_live())
 }
 
-/// Returns the live nodes that run release 0.0.0. They share their addresses by gossip, but no format of the Raft log.
-fn first_releases(members: &Members, facts: &Facts) -> Vec<NodeId> {
-    let is_old = |node: &NodeId| facts.get(*node, ABOUT).is_some() && facts.get(*node, LOG_FORMAT).is_none();
-    members.live_peers().map(|member| member.run.node).filter(is_old).collect()
-}
-
-fn of_first_release(name: &str) -> String {
-    format!(
-        "node {name} runs Hermod 0.0.0, which can't work together with this release: stop that node, and start it with \
-         this release"
-    )
-}
-
-/// Returns the reasons why this node stores nothing yet: nodes that run release 0.0.0, and missing nodes that may still
-/// run it. Empty as soon as this node has found that all nodes run a later release.
-pub(super) fn missing_upgrades(status: &Status) -> Vec<String> {
-    if status.host.log_format().writes() >= OLDEST_LOG_FORMAT {
-        return Vec::new();
-    }
-    let (members, facts) = (status.cluster.members().borrow().clone(), status.cluster.facts().borrow().clone());
-    let old = first_releases(&members, &facts);
-    let (readers, _) = readers(status, &members, &facts);
-    let may_be_old =
-        |(node, formats): &(NodeId, LogFormats)| !is_live(&members, *node) && formats.reads < OLDEST_LOG_FORMAT;
-    let missing = readers.into_iter().filter(may_be_old).map(|(node, _)| {
-        format!(
-            "node {} is down, and may still have Hermod 0.0.0: start it with this release, or run `hermod evict {node}` \
-             if it never returns",
-            status.name_of(node)
-        )
-    });
-    old.iter().map(|node| of_first_release(&status.name_of(*node))).chain(missing).collect()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use base_cluster::ClusterOptions;
-    use base_rpc::{Listen, Rpc, RpcConfig, Security};
-    use base_types::{Incarnation, NodeRun};
-    use hermod_data_path::testing::until;
     use proptest::prelude::*;
-    use std::net::SocketAddr;
-    use tokio::net::{TcpListener, UdpSocket};
-
-    /// Lets a node join the gossip of the nodes at these addresses.
-    async fn join(node: u64, seeds: &[SocketAddr]) -> Cluster {
-        let me = NodeRun { node: NodeId(node), incarnation: Incarnation(1) };
-        let (tcp, udp) = loop {
-            let tcp = TcpListener::bind("127.0.0.1:0").await.unwrap();
-            if let Ok(udp) = UdpSocket::bind(tcp.local_addr().unwrap()).await {
-                break (tcp, udp);
-            }
-        };
-        let rpc = Rpc::start(RpcConfig::new(me, "test", Listen::Bound(tcp), Security::Plain)).await.unwrap();
-        let options = ClusterOptions {
-            me,
-            env: "test".to_owned(),
-            advertise: None,
-            seeds: seeds.iter().map(ToString::to_string).collect(),
-            secrets: Vec::new(),
-            is_certified: false,
-            timing_factor: 1,
-            seed: None,
-        };
-        Cluster::start(options, rpc, udp).await.unwrap()
-    }
-
-    #[tokio::test]
-    async fn a_node_that_reports_no_log_format_runs_the_first_release() {
-        let me = join(1, &[]).await;
-        let (old, new) = (join(2, &[me.advertised()]).await, join(3, &[me.advertised()]).await);
-        new.publish(LOG_FORMAT, LogFormats::default().encode()).unwrap();
-        for node in [&old, &new] {
-            node.publish(ABOUT, "the version and addresses").unwrap();
-        }
-        let facts = me.facts();
-        let has_come = |node: &Cluster| facts.borrow().get(node.me().node, ABOUT).is_some();
-        until("both nodes are known", || has_come(&old) && has_come(&new)).await;
-        assert_eq!(first_releases(&me.members().borrow(), &facts.borrow()), [old.me().node]);
-    }
 
     #[test]
     fn one_node_that_cannot_read_a_format_keeps_all_from_writing_it() {
