@@ -10,6 +10,8 @@ use std::time::{Duration, Instant};
 const NODES: (usize, usize) = (3, 6);
 /// Time after which the operator evicts a node whose replacement is not ready.
 const EVICTS_AFTER: Duration = Duration::from_secs(15);
+/// Time after which the nodes look for a missing seed only every few seconds.
+const SEARCH_SLOWS: Duration = Duration::from_secs(12);
 
 pub(super) fn wait(site: &mut Site<'_>) -> io::Result<()> {
     site.pass(site.step.seconds("seconds"))
@@ -89,23 +91,54 @@ pub(super) fn replace_disks(site: &mut Site<'_>) -> io::Result<()> {
 pub(super) fn rolling_restart(site: &mut Site<'_>) -> io::Result<()> {
     let drains = site.step.is("drain", "yes");
     site.until_ready()?;
-    let nodes = site.draw_members(usize::MAX);
-    for node in nodes.clone() {
+    for node in site.draw_members(usize::MAX) {
         if drains {
             let name = site.names[node].clone();
             site.insist(&["drain", &name])?;
         }
         site.stop(&[node])?;
-        // By now, all other nodes have the last one as a seed.
-        let seeds = if site.step.is("seeds", "itself") && nodes.last() == Some(&node) {
-            vec![node]
-        } else {
-            site.members.clone()
-        };
-        site.launch_with_seeds(node, &seeds)?;
+        site.launch(node)?;
         site.until_ready()?;
     }
     site.until_served("all nodes are ready")
+}
+
+/// Restarts a node as its own only seed, and sends all clients there. It must not take itself for a new cluster.
+pub(super) fn restart_only_seed(site: &mut Site<'_>) -> io::Result<()> {
+    site.without_fault(|site| {
+        let is_wiped = site.step.is("disk", "empty");
+        // A node that stores no sessions could create an empty range for them.
+        let adds_node = !is_wiped && site.members.len() == NODES.0 && !site.cluster.is_spread();
+        if adds_node {
+            confine_sessions(site, "disable", "0")?;
+            site.add(1)?;
+            site.until_healthy()?;
+        }
+        let [peer, .., node] = site.members[..] else { return Ok(()) };
+        if is_wiped {
+            // The peer may have started before the node was a seed.
+            site.stop(&[peer])?;
+            site.launch(peer)?;
+            site.until_healthy()?;
+        }
+        site.load.fault();
+        site.cluster.kill(node)?;
+        site.pass(SEARCH_SLOWS)?;
+        if is_wiped {
+            site.cluster.wipe(node)?;
+        }
+        site.launch_with_seeds(node, &[node])?;
+        site.load.direct_to(&[node]);
+        site.load.break_connections();
+        site.until_healthy()?;
+        site.load.direct_to(&site.members);
+        if adds_node { confine_sessions(site, "enable", "") } else { Ok(()) }
+    })
+}
+
+fn confine_sessions(site: &mut Site<'_>, split: &str, learners: &str) -> io::Result<()> {
+    site.insist(&["balancer", split, "RangeSplitBalancer", "--store", "inbox"])?;
+    site.insist(&["balancer", "set", "ReplicaCntBalancer", &format!("learnersPerRange={learners}"), "--store", "inbox"])
 }
 
 /// Kills all nodes, and starts them in any order.

@@ -38,7 +38,7 @@ pub(super) fn play(site: &mut Site<'_>, old: &Path, new: &Path) -> io::Result<()
     for (node, program) in rollback.into_iter().chain(nodes.iter().map(|node| (*node, new))) {
         let is_last = nodes.last() == Some(&node);
         if node == nodes[1] {
-            play_midway(site, nodes[0], node)?;
+            play_midway(site, nodes[0], nodes[nodes.len() - 1], [old, new])?;
         }
         if is_last && link == "stale-node" {
             revoke_beside_stale_node(site, &mut number, nodes[0], nodes[1])?;
@@ -75,7 +75,7 @@ pub(super) fn play(site: &mut Site<'_>, old: &Path, new: &Path) -> io::Result<()
 
 /// Plays the option `midway` while only one node is upgraded. A node that has switched to the new log format by itself
 /// must not bring it into the cluster, because the older release skips such entries (P9).
-fn play_midway(site: &mut Site<'_>, upgraded: usize, old: usize) -> io::Result<()> {
+fn play_midway(site: &mut Site<'_>, upgraded: usize, last: usize, programs: [&Path; 2]) -> io::Result<()> {
     // A declared stream may give the spare node data, or raise an alarm.
     if site.setup.is("midway", "nothing")
         || !site.setup.is("balancers", "default")
@@ -83,10 +83,11 @@ fn play_midway(site: &mut Site<'_>, upgraded: usize, old: usize) -> io::Result<(
     {
         return Ok(());
     }
-    let format = written_format(site, old)?;
+    let format = written_format(site, last)?;
     match site.setup.get("midway") {
         "used-node" => join_used_node(site, format)?,
         "no-config" => start_without_cluster(site, upgraded)?,
+        "damaged-bans" => damage_bans(site, upgraded, last, programs)?,
         "evicted-majority" => return evict_majority(site, upgraded, format),
         _ => undo_recovery(site, upgraded, format)?,
     }
@@ -178,6 +179,34 @@ fn start_without_cluster(site: &mut Site<'_>, node: usize) -> io::Result<()> {
     site.until_ready()
 }
 
+/// Stops all nodes, and starts all but one with the new release and a damaged file of bans. They must admit no banned
+/// client, although they have a quorum and each other.
+fn damage_bans(site: &mut Site<'_>, upgraded: usize, intact: usize, [old, new]: [&Path; 2]) -> io::Result<()> {
+    const BANNED: &str = "banned-in-damaged-file";
+    site.insist(&["ban", "add", "client", BANNED])?;
+    access::record_ban(site, BANNED, Some(true));
+    access::check(site)?;
+    site.stop(&site.members.clone())?;
+    let damaged: Vec<_> = site.members.iter().copied().filter(|node| *node != intact).collect();
+    site.cluster.change_program(new.to_owned());
+    for &node in &damaged {
+        fs::write(site.cluster.data(node).join("bans.json"), "{")?;
+        site.launch(node)?;
+    }
+    site.pass(NOTICED)?;
+    let mqtt = site.cluster.mqtt(upgraded);
+    let code = site.retry(move |_, _| Client::refused(mqtt, &Connect::clean(Level::V5, BANNED)))?;
+    site.note(format!("  host {} answers a banned client with code {code:#x}", upgraded + 1));
+    if code == 0 {
+        site.load.report(Breach::Access, "a node with damaged bans admits a banned client".to_owned());
+    }
+    site.cluster.change_program(old.to_owned());
+    site.launch(intact)?;
+    site.cluster.change_program(new.to_owned());
+    site.until_ready()?;
+    access::check(site)
+}
+
 /// Recovers a cut-off node, and evicts the others there, so that it switches to the new log format. After the
 /// partition, it must acknowledge nothing until the others are upgraded and the recovery is undone.
 fn evict_majority(site: &mut Site<'_>, node: usize, format: u32) -> io::Result<()> {
@@ -245,8 +274,9 @@ fn undo_recovery(site: &mut Site<'_>, node: usize, format: u32) -> io::Result<()
 /// Lets an empty node of the older release join after the import, and removes it again. It would accept removed API
 /// tokens, so the upgraded nodes must refuse the requests that it passes on (P14).
 fn join_old_node(site: &mut Site<'_>, old: &Path, new: &Path) -> io::Result<()> {
+    let is_imported = |data: &Path| data.join("archived-settings").is_dir() && !data.join("bans.json").exists();
     site.until(TIMEOUT, |site| {
-        let waits = site.members.iter().find(|node| !site.cluster.data(**node).join("archived-settings").is_dir());
+        let waits = site.members.iter().find(|node| !is_imported(&site.cluster.data(**node)));
         Ok(waits.map(|node| format!("host {} has not finished the import", node + 1)))
     })?;
     // The host does not become a member, so no client or command uses it.
