@@ -447,6 +447,12 @@ fn only_a_node_with_intact_bans_ends_the_refusal_of_damaged_and_new_nodes() -> i
         })?;
     }
     assert!(cluster.data(new).join("bans.damaged").exists());
+    // A later ban does not replace the lost ones.
+    cluster.run(0, &["ban", "add", "client", "latecomer"])?;
+    wait_until("the new node has the later ban", LIMIT, || {
+        Ok(cluster.run(new, &["ban", "list"])?.1.contains("latecomer"))
+    })?;
+    assert_ne!(connack(cluster.mqtt(new), "rogue"), Some(0));
 
     cluster.launch(intact)?;
     wait_until("all nodes are ready", LIMIT, || Ok((0..5).all(|node| cluster.unready(node).is_none())))?;

@@ -188,7 +188,7 @@ conditions! {
         .omits_connack();
     AccessDamaged "access_damaged" =>
         row("access", Critical, Node, "this node accepts no clients, because a file with users or bans is damaged")
-        .blocks(&[Ready, Connect, Will])
+        .blocks(&[Ready, Connect, Publish, Will])
         .remedy(
             "Start a node that has intact files. If there is none, stop the node, restore the file if you have a copy, \
              delete the one that ends with .damaged in the data directory, and start the node",

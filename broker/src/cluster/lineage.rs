@@ -53,9 +53,9 @@ pub(super) fn publish_at_start(cluster: &Cluster, host: &Host) {
     }
 }
 
-/// Returns whether this node has started without a replica.
-pub(crate) fn has_started_empty(cluster: &Cluster) -> bool {
-    Lineages::of(cluster).at_start.is_none()
+/// Returns the lineage with which this node has started, if it had a replica.
+pub(crate) fn lineage_at_start(cluster: &Cluster) -> Option<u64> {
+    Lineages::of(cluster).at_start
 }
 
 /// Returns the other live nodes that have a replica of this lineage, or have not reported their replicas yet.

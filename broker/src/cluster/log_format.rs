@@ -45,12 +45,6 @@ pub(super) fn published(facts: &Facts, node: NodeId) -> LogFormats {
     bytes.and_then(|bytes| LogFormats::decode(bytes).ok()).unwrap_or_default()
 }
 
-/// Returns whether a node has reported that it can't read the newest format.
-pub(crate) fn runs_older_release(cluster: &Cluster, node: NodeId) -> bool {
-    let facts = cluster.facts().borrow().clone();
-    facts.get(node, LOG_FORMAT).is_some() && published(&facts, node).reads < NEWEST_LOG_FORMAT
-}
-
 fn own(format: &LogFormat) -> LogFormats {
     LogFormats { reads: NEWEST_LOG_FORMAT, sealed: format.sealed(), writes: format.writes() }
 }

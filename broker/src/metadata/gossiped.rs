@@ -4,7 +4,7 @@
 //! and can be rolled back.
 
 use super::STORE;
-use super::damage::{DAMAGED, Damage};
+use super::damage::{DAMAGED, Damage, SettingsFile};
 use super::enabled::{ENABLED, disables};
 use super::released::{expiry_of, key_of, text_of};
 use crate::cluster::shared_settings::{self, Entries};
@@ -55,7 +55,7 @@ impl Parts {
 pub(super) struct Gossiped {
     settings: [(Table, Arc<SharedSettings>); SETTINGS.len()],
     pub(super) users: Arc<SharedUsers>,
-    pub(super) damage: Damage,
+    damage: Damage,
     view: Arc<View>,
     host: Arc<Host>,
     /// `None` on a node without a cluster.
@@ -65,10 +65,13 @@ pub(super) struct Gossiped {
 }
 
 impl Gossiped {
-    /// Reads the files, and shows their rows in the view.
-    pub(super) fn open(parts @ Parts { store, host, mesh, status, data_dir }: &Parts) -> Arc<Self> {
+    /// Reads the files, and shows their rows in the view. The files belong to the cluster with this `lineage`, if any.
+    pub(super) fn open(
+        parts @ Parts { store, host, mesh, status, data_dir }: &Parts,
+        lineage: Option<u64>,
+    ) -> Arc<Self> {
         let cluster = parts.cluster().cloned();
-        let damage = Damage::find(parts);
+        let damage = Damage::find(parts, lineage);
         let open = |name, max| SharedSettings::open(name, max, data_dir, mesh.me().node, cluster.clone());
         let gossiped = Arc::new(Self {
             settings: SETTINGS.map(|(table, name, max)| (table, open(name, max))),
@@ -130,6 +133,18 @@ impl Gossiped {
         }
         *users_shown = users;
         self.view.set_interim(&rows);
+    }
+
+    /// Returns whether the view lacks the rows of a damaged file.
+    pub(super) fn lacks_rows(&self, parts: &Parts) -> bool {
+        self.damage.lacks_rows(parts, |file| {
+            let (settings, users) = &*self.shown.lock();
+            let oldest = match file {
+                SettingsFile::Settings(index) => settings.get(index)?.values().map(|entry| entry.version.0).min(),
+                SettingsFile::Users(part) => users.oldest_change(part),
+            };
+            oldest.map(WallMs)
+        })
     }
 
     /// Returns a number that is the same on nodes that show the same rows. Nodes drop expired rows at different times,

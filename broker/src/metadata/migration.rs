@@ -11,7 +11,7 @@
 use super::Metadata;
 use super::damage::Damage;
 use super::gossiped::{Gossiped, Parts};
-use crate::cluster::{awaited_nodes, peers_of_lineage};
+use crate::cluster::{awaited_nodes, lineage_at_start, peers_of_lineage};
 use base_kv::Role;
 use base_types::{NodeId, WallMs};
 use management::Condition;
@@ -56,7 +56,8 @@ pub(super) struct Migration {
 impl Migration {
     pub(super) fn open(parts: Parts) -> Self {
         let migration = Self { parts: Arc::new(parts), gossiped: Mutex::default(), waiting: Mutex::default() };
-        migration.set(Some(Gossiped::open(&migration.parts)));
+        let lineage = migration.parts.cluster().and_then(lineage_at_start);
+        migration.set(Some(Gossiped::open(&migration.parts, lineage)));
         migration
     }
 
@@ -92,11 +93,6 @@ impl Metadata {
                 let refilled = stop.run_until_cancelled(async {
                     gossiped.catch_up().await;
                     self.view().resume_interim();
-                    while !Damage::has_source(&self.migration.parts) {
-                        sleep(POLL_INTERVAL).await;
-                    }
-                    gossiped.catch_up().await;
-                    gossiped.damage.repair(&self.migration.parts).await;
                 });
                 let imported = async {
                     self.bring_about_import(&gossiped).await;
@@ -109,7 +105,7 @@ impl Metadata {
             while !self.view().lacks_tables() {
                 sleep(IDLE_POLL_INTERVAL).await;
             }
-            self.migration.set(Some(Gossiped::open(&self.migration.parts)));
+            self.migration.set(Some(Gossiped::open(&self.migration.parts, None)));
         }
     }
 
@@ -172,6 +168,10 @@ impl Metadata {
     /// Returns the reason why the rows with this digest can't be imported yet.
     fn obstacle(&self, gossiped: &Gossiped, digest: u64) -> Option<String> {
         let status = &self.membership.as_ref()?.status;
+        let damaged: Vec<_> = Damage::nodes(&self.migration.parts).into_iter().map(|it| status.name_of(it)).collect();
+        if !damaged.is_empty() {
+            return Some(format!("a file is damaged on {}", list(&damaged)));
+        }
         let reports = self.reports();
         let others = reports.iter().filter(|(_, report)| report.is_none_or(|it| it.digest != digest));
         let names: Vec<String> = others.map(|(node, _)| status.name_of(*node)).collect();
@@ -184,7 +184,7 @@ impl Metadata {
 
     /// Refuses clients, and returns true, while this node lacks the rows of a [damaged](super::damage) file.
     fn check_damage(&self, gossiped: &Gossiped) -> bool {
-        let is_lost = gossiped.damage.lacks_rows(&self.migration.parts);
+        let is_lost = gossiped.lacks_rows(&self.migration.parts);
         self.node.conditions.set(Condition::AccessDamaged, is_lost);
         is_lost
     }

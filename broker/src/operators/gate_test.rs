@@ -15,8 +15,14 @@ use std::time::Duration;
 use tokio::time::timeout;
 
 /// Conditions that must keep this node from acknowledging a message. The others must not.
-const BLOCK_MESSAGES: [Condition; 5] =
-    [Condition::AccessUnknown, Condition::Starting, Condition::Restoring, Condition::Promoting, Condition::NoLease];
+const BLOCK_MESSAGES: [Condition; 6] = [
+    Condition::AccessUnknown,
+    Condition::AccessDamaged,
+    Condition::Starting,
+    Condition::Restoring,
+    Condition::Promoting,
+    Condition::NoLease,
+];
 const BLOCK_WILLS: [Condition; 5] = [
     Condition::AccessUnknown,
     Condition::AccessDamaged,

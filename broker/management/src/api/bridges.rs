@@ -47,16 +47,18 @@ pub(super) fn routes() -> [Route; 3] {
                     }
                     None => management.commit(&caller, ask::RemoveBridge { name: name.clone() }).await?,
                 };
+                if !is_orphan {
+                    audit!(management.gate, &caller, {}, "removed the bridge {name:?}");
+                }
                 // A pending removal may be discarded, and the bridge then needs its queue.
                 if let Some(pending) = &mut removed.warning {
                     pending.push_str(". The queue of the bridge is kept; repeat this when `hermod bridges` lists it");
-                    audit!(management.gate, &caller, {}, "removed the bridge {name:?}");
                     return Ok(Done::one(removed));
                 }
                 let (tenant, client) = removed.answer.clone();
                 let question = ask::EndSessions { client_ids: vec![client] };
                 let (_, kept) = end_sessions(&*management.of_tenant(tenant, false).cluster, &question).await;
-                if !is_orphan || kept.is_none() {
+                if is_orphan && kept.is_none() {
                     audit!(management.gate, &caller, {}, "removed the bridge {name:?}");
                 }
                 if let Some(why) = kept {

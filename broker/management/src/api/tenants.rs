@@ -74,19 +74,16 @@ async fn delete(
     OneTenant { name }: OneTenant,
 ) -> Result<Changed<DeletedTenant>, Problem> {
     let disabled = management.commit(&caller, ask::DisableTenant { name: name.clone() }).await?;
+    audit!(management.gate, &caller, {}, "began to delete the tenant {name:?}");
     // A pending deletion may be discarded, and the next steps can't tell it from an earlier one.
     if let Some(pending) = disabled.warning {
-        audit!(management.gate, &caller, {}, "began to delete the tenant {name:?}");
         let done = "the tenant is disabled and its API tokens are revoked";
         return Err(Problem::Unavailable(format!("{done}, but no data was deleted, because {pending}")));
     }
     // If a node does not answer, its sessions are left, and the next question finds that out.
     let ended = ask_all(&*management.cluster, &ask::EndSessionsOfTenant { name: name.clone() }).await;
-    let sessions: u64 = ended.all.iter().map(|(_, sessions)| sessions).sum();
-    let deleted = management.commit(&caller, ask::DeleteTenant { name: name.clone() }).await;
-    let Changed { answer, warning, .. } = deleted.inspect_err(|problem| {
-        audit!(management.gate, &caller, { sessions, }, "began to delete the tenant {name:?}: {problem}");
-    })?;
+    let sessions = ended.all.iter().map(|(_, sessions)| sessions).sum();
+    let Changed { answer, warning, .. } = management.commit(&caller, ask::DeleteTenant { name: name.clone() }).await?;
     let deleted = DeletedTenant { sessions, ..answer };
     let part = if deleted.is_unfinished { "a part of " } else { "" };
     audit!(management.gate, &caller, { sessions, }, "deleted {part}the tenant {name:?}");

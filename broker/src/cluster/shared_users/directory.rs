@@ -135,6 +135,11 @@ impl Directory {
         entries.map(|(name, entry)| change(name, entry)).collect()
     }
 
+    /// Returns the time of the oldest change in a part.
+    pub(crate) fn oldest_change(&self, index: usize) -> Option<u64> {
+        self.parts.get(index)?.entries.values().map(|entry| entry.version.0).min()
+    }
+
     /// Returns a digest of each part. Two nodes with the same digest have the same users in this part.
     pub(crate) fn digests(&self) -> Vec<u64> {
         self.parts.iter().map(|part| part.digest).collect()
