@@ -31,6 +31,9 @@ use std::net::SocketAddr;
 use std::time::Duration;
 use tokio::time::Instant;
 
+/// Time within which some other node probes a member, at timing factor 1.
+const PROBED_WITHIN: Duration = Duration::from_millis(1200);
+
 /// State of one node in the membership protocol.
 pub(crate) struct Swim {
     foca: Foca<Peer, PostcardCodec, SmallRng, NoCustomBroadcast>,
@@ -43,6 +46,11 @@ pub(crate) struct Swim {
     /// Time of the next search for missing nodes. `search_pause` is the time from that search to the one after it.
     search_at: Instant,
     search_pause: Duration,
+    /// Sender of the last packet that was meant for an earlier process at this address.
+    caller: Option<SocketAddr>,
+    /// Time until which a node without other seeds counts as looking, because distant nodes probe it less often.
+    looks_until: Instant,
+    started: Instant,
     renewed: Option<Instant>,
     active_since: Option<Instant>,
     /// Time at which this node lost contact with all others; `None` while another node is alive.
@@ -130,6 +138,9 @@ impl Swim {
             standing: Standing::Outside,
             search_at: now,
             search_pause: SEARCH_PAUSE,
+            caller: None,
+            looks_until: now + PROBED_WITHIN * options.timing_factor.saturating_sub(1),
+            started: now,
             renewed: None,
             active_since: None,
             alone_since: Some(now),
@@ -221,6 +232,9 @@ impl Swim {
             Err(refusal) => {
                 *self.counts.refused.entry(refusal).or_default() += 1;
                 self.seeds.refused(from, refusal);
+                if refusal == Refusal::Misdirected {
+                    self.caller = Some(from);
+                }
             }
         }
         self.flush();
@@ -408,7 +422,10 @@ impl Swim {
     }
 
     pub(crate) fn joined(&mut self, known: impl Fn(NodeId) -> bool, now: Instant) -> Joined {
-        self.seeds.joined(&self.view, known, now)
+        match self.seeds.joined(&self.view, known, now) {
+            Joined::Alone if now < self.looks_until => Joined::Looking { since: self.started },
+            joined => joined,
+        }
     }
 
     /// Returns the seeds that have not answered in the 10 s since this node joined the cluster, or later.

@@ -291,6 +291,19 @@ fn nodes_join_though_the_first_seed_is_dead() {
 }
 
 #[test]
+fn the_only_seed_finds_its_cluster_before_its_earlier_process_is_declared_dead() {
+    for seed in 0..20 {
+        let mut sim = Sim::new(seed);
+        (1..=3).for_each(|node| sim.boot(node, &[1]));
+        sim.until(10, "all know all", Sim::is_whole);
+        sim.run(Duration::from_secs(20));
+        sim.kill(1);
+        sim.boot(1, &[1]);
+        sim.until(3, "the seed has a peer", |sim| sim.nodes[&1].members().live_peers().next().is_some());
+    }
+}
+
+#[test]
 fn a_node_without_other_seeds_is_alone() {
     let mut sim = Sim::new(1);
     sim.boot(1, &[1]);

@@ -140,7 +140,12 @@ pub(super) static KINDS: &[Kind] = &[
         ],
     ),
     action("rolling-restart", Maintenance, maintenance::rolling_restart, &[("drain", &["no", "yes"])]),
-    action("restart-only-seed", Maintenance, maintenance::restart_only_seed, &[("disk", &["kept", "empty"])]),
+    action(
+        "restart-only-seed",
+        Maintenance,
+        maintenance::restart_only_seed,
+        &[("disk", &["kept", "empty"]), ("gap", &["12", "0"])],
+    ),
     action("restart-all", Maintenance, maintenance::restart_all, &[("gap", &["0", "2", "10"])]),
     action("rebalance", Maintenance, maintenance::rebalance, &[HOW]),
     action("backup", Disasters, disasters::back_up, &[HOW]),

@@ -10,8 +10,6 @@ use std::time::{Duration, Instant};
 const NODES: (usize, usize) = (3, 6);
 /// Time after which the operator evicts a node whose replacement is not ready.
 const EVICTS_AFTER: Duration = Duration::from_secs(15);
-/// Time after which the nodes look for a missing seed only every few seconds.
-const SEARCH_SLOWS: Duration = Duration::from_secs(12);
 
 pub(super) fn wait(site: &mut Site<'_>) -> io::Result<()> {
     site.pass(site.step.seconds("seconds"))
@@ -123,7 +121,7 @@ pub(super) fn restart_only_seed(site: &mut Site<'_>) -> io::Result<()> {
         }
         site.load.fault();
         site.cluster.kill(node)?;
-        site.pass(SEARCH_SLOWS)?;
+        site.pass(site.step.seconds("gap"))?;
         if is_wiped {
             site.cluster.wipe(node)?;
         }
