@@ -87,7 +87,11 @@ impl<'a> Editor<'a> {
                 let why = format!("the tenant {:?} is disabled, so its tokens can only read", tenant.as_str());
                 return Err(AskError::Status(StatusCode::FORBIDDEN, why));
             }
-            plan(draft).inspect(|_| *self.submitted.lock() = Some(what.to_owned()))
+            let planned = plan(draft)?;
+            if draft.has_writes() {
+                *self.submitted.lock() = Some(what.to_owned());
+            }
+            Ok(planned)
         };
         let before = self.submitted.lock().clone();
         let changed = Box::pin(self.store.change(&self.author, what, plan)).await;

@@ -123,6 +123,12 @@ impl<'a> Draft<'a> {
         self.txn.writes.push(Write::Clear(Key::new(table, tenant, "")));
     }
 
+    /// Returns whether the change writes anything so far.
+    #[must_use]
+    pub fn has_writes(&self) -> bool {
+        !self.txn.writes.is_empty()
+    }
+
     /// Declares that the change only takes access away. Such a change may use the reserve of a full disk, and every
     /// node honors it while it is pending.
     pub fn mark_as_revocation(&mut self) {

@@ -290,7 +290,7 @@ impl Store {
                 Route::Raft => Ok(Some(Outcome::Unchanged)),
                 // The change may repeat one that only this node has.
                 Route::Interim { interim, has_quorum: true } => {
-                    self.write_interim(&*interim, &change, author, Outcome::Unchanged).await.map(Some)
+                    self.write_interim(turn, interim, &change, author, Outcome::Unchanged).await.map(Some)
                 }
                 _ if author.requires_commit => Err(ChangeError::NoQuorum),
                 _ => Ok(Some(Outcome::Unconfirmed("this node found nothing to change, but has no quorum".to_owned()))),
@@ -320,7 +320,7 @@ impl Store {
                 } else {
                     Outcome::Unconfirmed("this node has no quorum".to_owned())
                 };
-                return self.write_interim(&*interim, &change, author, outcome).await.map(Some);
+                return self.write_interim(turn, interim, &change, author, outcome).await.map(Some);
             }
         }
         let id = change.id();
@@ -331,7 +331,8 @@ impl Store {
     /// import begins.
     async fn write_interim(
         &self,
-        interim: &dyn Interim,
+        turn: &Turn,
+        interim: Arc<dyn Interim>,
         change: &Pending,
         author: &Author,
         if_confirmed: Outcome,
@@ -342,7 +343,13 @@ impl Store {
         if author.requires_commit && !interim.can_confirm(&rows, by) {
             return Err(ChangeError::NoQuorum);
         }
-        let why = match interim.write(rows, by).await {
+        // A write that is cancelled halfway would reach the disk, but take effect only at the next start.
+        let turn = Arc::clone(turn);
+        let written = base_task::critical("change of interim rows").spawn(async move {
+            let _turn = turn;
+            interim.write(rows, by).await
+        });
+        let why = match written.await.unwrap_or_else(|error| Err(InterimError::Incomplete(error.to_string()))) {
             Ok(()) if matches!(if_confirmed, Outcome::Unconfirmed(_)) || self.precedes_import().await => {
                 return Ok(if_confirmed);
             }

@@ -101,6 +101,9 @@ async fn an_unfinished_request_is_audited_only_if_it_has_changed_something() {
         }
         assert_eq!(texts.lock().len(), reports, "{texts:?}");
     }
+    let editor = Editor::new(&nodes.cut_off, None, Author::default());
+    let _audit = editor.audit_guard(|text| panic!("{text}"));
+    editor.remove("test", |draft| draft.remove(&key(Table::Users, "nobody"))).await.unwrap_err();
 }
 
 #[tokio::test(start_paused = true)]

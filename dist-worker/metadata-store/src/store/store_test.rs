@@ -531,6 +531,20 @@ async fn an_interim_change_that_the_import_overtakes_is_not_reported_as_committe
     assert!(matches!(outcome, Outcome::Unconfirmed(_)), "{outcome:?}");
 }
 
+#[tokio::test(start_paused = true)]
+async fn an_interim_write_finishes_although_its_change_is_cancelled() {
+    let (cluster, ann, interim) = (Cluster::unimported(), ann(), Arc::new(Overtaken(tokio::sync::Barrier::new(2))));
+    cluster.stores[0].set_interim(Some(interim.clone()));
+    tokio::select! {
+        outcome = cluster.change(0, set(&ann, "ann")) => panic!("{outcome:?}"),
+        _ = interim.0.wait() => {}
+    }
+    let settles = || timeout(QUORUM_WAIT, cluster.stores[0].settle());
+    assert!(settles().await.is_err(), "the import must wait for the write");
+    interim.0.wait().await;
+    settles().await.unwrap();
+}
+
 #[test]
 fn replicas_agree_and_the_stored_format_stays() {
     let mut harness = CoprocHarness::new(|| MetadataCoproc::new(Neighbor).0);
