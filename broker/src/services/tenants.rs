@@ -62,7 +62,7 @@ fn key(tenant: &TenantId, name: &str) -> Key {
 }
 
 fn values(rows: Vec<(Key, Row)>) -> Overrides {
-    rows.into_iter().filter_map(|(key, row)| Some((key.name, serde_json::from_str(&row.value).ok()?))).collect()
+    rows.into_iter().map(|(key, row)| (key.name, serde_json::from_str(&row.value).unwrap_or(row.value))).collect()
 }
 
 /// Returns the storage quota that results from the defaults, a tenant's values in the file, and those that are `set`.
@@ -290,8 +290,15 @@ impl TenantSettings {
     fn resolve(&self, tenant: &TenantId, overrides: Overrides) -> Settings {
         let mut settings = Settings::clone(&self.node.tenants.defaults());
         for (name, value) in overrides {
-            if let Err(error) = override_setting(&mut settings, &name, &value, self.cluster.is_some()) {
-                let tenant = tenant.as_str();
+            let Err(error) = override_setting(&mut settings, &name, &value, self.cluster.is_some()) else { continue };
+            let tenant = tenant.as_str();
+            if name == ENABLED {
+                settings.enabled = false;
+                warn!(
+                    tenant,
+                    "the tenant {tenant:?} is disabled, because {ENABLED} is invalid ({error}); set it again"
+                );
+            } else {
                 warn!(
                     tenant,
                     name, "this node ignores {name} of the tenant {tenant:?} ({error}); upgrade it, or unset the key"
