@@ -461,6 +461,18 @@ fn only_a_node_with_intact_bans_ends_the_refusal_of_damaged_and_new_nodes() -> i
 }
 
 #[test]
+fn an_intact_member_replaces_a_damaged_file_even_if_it_had_no_rows() -> io::Result<()> {
+    let (net, scratch) = (Net::loopback(4), released::unpack(&released::folder().join("0.3.0-cluster.tar.gz"))?);
+    let mut cluster = Cluster::prepare(&net, ClusterSetup::of(4)?.in_eight_ranges(), scratch.path())?;
+    let mut parts = (0..).map(|part| cluster.data(0).join(format!("users/{part:02}.json")));
+    fs::write(parts.find(|file| !file.exists()).unwrap_or_default(), "[")?;
+    // Without the fourth node, no import ends the refusal.
+    (0..3).try_for_each(|node| cluster.launch(node))?;
+    wait_until("the damaged node enforces the bans", LIMIT, || Ok(connack(cluster.mqtt(0), "rogue") == Some(0x8a)))?;
+    wait_until("the damaged node is ready", LIMIT, || Ok(cluster.unready(0).is_none()))
+}
+
+#[test]
 fn an_upgraded_node_with_damaged_bans_refuses_clients_and_says_why() -> io::Result<()> {
     let (net, scratch) = (Net::loopback(1), released::unpack(&released::folder().join("0.3.0-stopped.tar.gz"))?);
     let data = scratch.path().join("node1");

@@ -190,7 +190,7 @@ conditions! {
         row("access", Critical, Node, "this node accepts no clients, because a file with users or bans is damaged")
         .blocks(&[Ready, Connect, Publish, Will])
         .remedy(
-            "Start a node that has intact files. If there is none, stop the node, restore the file if you have a copy, \
+            "Start the other nodes of the cluster. If that does not help, stop the node, restore the file if you have a copy, \
              delete the one that ends with .damaged in the data directory, and start the node",
         );
     Stopping "stopping" => row("clients", Warning, Local, "this node accepts no clients, because it is being stopped")

@@ -13,6 +13,7 @@ use super::shared_settings::{millis, now_millis};
 use super::{STORES, facts, log_format};
 use base_cluster::{Cluster, Joined};
 use base_kv::Host;
+use base_kv_api::balance::ReplicaView;
 use base_types::{NodeId, NodeRun};
 use metadata_store::LOG_FORMAT;
 use std::collections::{BTreeMap, BTreeSet};
@@ -53,9 +54,10 @@ pub(super) fn publish_at_start(cluster: &Cluster, host: &Host) {
     }
 }
 
-/// Returns the lineage with which this node has started, if it had a replica.
-pub(crate) fn lineage_at_start(cluster: &Cluster) -> Option<u64> {
-    Lineages::of(cluster).at_start
+/// Returns the replica with which this node has started.
+pub(crate) fn replica_at_start(cluster: &Cluster) -> Option<ReplicaView> {
+    let published = cluster.facts().borrow().get(cluster.me().node, AT_START).cloned();
+    facts::decode_replicas(published?).ok()?.into_iter().next()
 }
 
 /// Returns the other live nodes that have a replica of this lineage, or have not reported their replicas yet.

@@ -122,7 +122,7 @@ pub(super) fn now_millis() -> u64 {
     millis(SystemTime::now())
 }
 
-pub(crate) fn millis(time: SystemTime) -> u64 {
+pub(super) fn millis(time: SystemTime) -> u64 {
     let since = time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }
@@ -252,6 +252,16 @@ impl SharedSettings {
         let Some(cluster) = &self.cluster else { return };
         let shared = self.shared_by_others(&cluster.facts().borrow());
         self.adopt_shared(&shared, &Lineages::of(cluster), own).await;
+    }
+
+    /// Returns whether this node has all settings that a live node shares, or newer ones.
+    pub(crate) fn has_settings_of(&self, node: NodeId) -> bool {
+        let Some(cluster) = &self.cluster else { return false };
+        let is_live = cluster.members().borrow().live_peers().any(|member| member.run.node == node);
+        let shared = cluster.facts().borrow().get(node, self.name).cloned().filter(|_| is_live);
+        let now = now_millis();
+        let has = |(key, entry): (&String, &Entry)| has_ended(entry, now) || self.get(key).version >= entry.version;
+        shared.and_then(|bytes| decode(&bytes)).is_some_and(|settings| settings.entries.iter().all(has))
     }
 
     fn shared_by_others(&self, facts: &Facts) -> Vec<(NodeId, Bytes)> {
@@ -441,7 +451,7 @@ fn decode(bytes: &[u8]) -> Option<Settings> {
         Some((json["atMillis"].as_u64()?, node))
     };
     let entry = |(key, json): (&String, &Value)| {
-        Some((key.clone(), Entry { value: json["value"].clone(), version: version(json)? }))
+        Some((key.clone(), Entry { value: json.get("value")?.clone(), version: version(json)? }))
     };
     let is_known = json["format"] == FORMAT || json["format"] == HIDDEN_FORMAT;
     let entries = json["entries"].as_object().filter(|_| is_known)?.iter().map(entry).collect::<Option<_>>()?;
@@ -476,7 +486,8 @@ mod tests {
             assert_eq!(read, Settings { entries: entries.clone(), stamp, knows_lineages: true });
         }
         assert!(!decode(br#"{"format":1,"entries":{},"origin":null}"#).unwrap().knows_lineages);
-        for damaged in ["", "{}", r#"{"format":3,"entries":{}}"#, r#"{"format":1,"entries":{"a":{}}}"#] {
+        let no_value = r#"{"format":1,"entries":{"a":{"atMillis":1,"node":"2"}}}"#;
+        for damaged in ["", "{}", r#"{"format":3,"entries":{}}"#, r#"{"format":1,"entries":{"a":{}}}"#, no_value] {
             assert!(decode(damaged.as_bytes()).is_none(), "{damaged}");
         }
     }

@@ -1,8 +1,8 @@
 //! Refuses clients while a file with [gossiped](super::gossiped) rows is damaged, and no other node has replaced its
 //! content. Otherwise a banned client could connect (P8).
 //!
-//! A file counts as replaced once this node has one of its rows from before the damage. An empty node, a node from
-//! another cluster and a node with the same damage can't supply such a row.
+//! Only a node that was a member of the route store when the damage was found can replace a file. An empty node, a node
+//! from another cluster and an evicted node lack its rows, or have outdated ones.
 //!
 //! Nodes report their damaged files by gossip. A report delays the import, and a node that has no files of this cluster
 //! yet shares the damage.
@@ -10,25 +10,23 @@
 use super::STORE;
 use super::gossiped::{Parts, names};
 use crate::cluster::{archive_file, shared_settings, shared_users};
-use base_types::{NodeId, WallMs};
+use base_kv_api::balance::ReplicaView;
+use base_types::NodeId;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, SystemTime};
-use tracing::warn;
+use tracing::{info, warn};
 
-/// Gossip key of a node's [`Report`].
+/// Gossip key of a node's [`Report`], and the name of the file that keeps it across restarts.
 const KEY: &str = "damaged-settings";
 /// Extension of a damaged file. It marks the damage until that is repaired, or an operator deletes the file.
 pub(super) const DAMAGED: &str = "damaged";
-/// Time by which the timestamp of a file can precede its last row, because file systems use a coarse clock.
-const TICK_MILLIS: u64 = 50;
 
-/// Damaged files, each with the time of its last write in milliseconds since 1970.
-type Report = Vec<(SettingsFile, u64)>;
+/// Damaged files, each with the ids of the nodes that can replace it.
+type Report = BTreeMap<SettingsFile, BTreeSet<u64>>;
 
 /// A file with gossiped rows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -58,41 +56,50 @@ impl SettingsFile {
 pub(super) struct Damage {
     /// Lineage of the cluster whose files this node has, if any.
     lineage: Option<u64>,
-    files: Mutex<BTreeMap<SettingsFile, u64>>,
+    files: Mutex<Report>,
 }
 
 impl Damage {
-    /// Checks the files, and marks the damaged ones. They belong to the cluster with this `lineage`.
-    pub(super) fn find(parts: &Parts, lineage: Option<u64>) -> Self {
-        let files = SettingsFile::all(&parts.data_dir).filter_map(|(file, path)| Some((file, mark(file, &path)?)));
-        let files = files.collect();
-        publish(parts, &files);
-        Self { lineage, files: Mutex::new(files) }
+    /// Checks the files, and marks the damaged ones. They belong to the cluster of `replica`.
+    pub(super) fn find(parts: &Parts, replica: Option<&ReplicaView>) -> Self {
+        let members = replica.iter().flat_map(|it| it.voters.values().chain(it.learners.values()));
+        let members: BTreeSet<_> = members.map(|node| node.0).collect();
+        let earlier = std::fs::read(parts.data_dir.join(KEY)).ok().and_then(|bytes| decode(&bytes)).unwrap_or_default();
+        let marked = SettingsFile::all(&parts.data_dir).filter(|(file, path)| mark(*file, path));
+        let files = marked.map(|(file, _)| (file, earlier.get(&file).unwrap_or(&members).clone())).collect();
+        record(parts, &files);
+        Self { lineage: replica.map(|replica| replica.range.lineage), files: Mutex::new(files) }
     }
 
-    /// Returns whether this node lacks the rows of a damaged file. `oldest` returns the time of the oldest row that
-    /// this node has of a file. Blocks briefly if a file has become damaged or was repaired.
-    pub(super) fn lacks_rows(&self, parts: &Parts, oldest: impl Fn(SettingsFile) -> Option<WallMs>) -> bool {
+    /// Returns whether this node lacks the rows of a damaged file. `has_rows` returns whether it has all rows that a
+    /// live node shares of a file. Blocks briefly if a file has become damaged or was repaired.
+    pub(super) fn lacks_rows(&self, parts: &Parts, has_rows: impl Fn(SettingsFile, NodeId) -> bool) -> bool {
         let mut files = self.files.lock();
+        let mut lacking = files.clone();
         let lineage = parts.host.replicas(STORE).first().map(|replica| replica.range.lineage);
-        let is_new = lineage.is_none() || lineage != self.lineage;
-        let shared = reports(parts).into_values().flatten().filter(|_| is_new);
-        let mut lacking: BTreeMap<_, _> = shared.chain(files.clone()).collect();
-        lacking.retain(|file, at| oldest(*file).is_none_or(|oldest| oldest.0 > at.saturating_add(TICK_MILLIS)));
+        if lineage.is_none() || lineage != self.lineage {
+            for (file, sources) in reports(parts).into_values().flatten() {
+                lacking.entry(file).or_insert(sources);
+            }
+        }
+        lacking.retain(|file, sources| {
+            // A starting node reports its damage before its rows, so the report is read last.
+            let is_intact = |node| reports(parts).get(&node).is_none_or(|report| !report.contains_key(file));
+            !sources.iter().copied().map(NodeId).any(|node| has_rows(*file, node) && is_intact(node))
+        });
         if lacking != *files {
             for (file, path) in SettingsFile::all(&parts.data_dir) {
-                let recorded = match (files.get(&file), lacking.get(&file)) {
-                    (None, Some(at)) => share(&path, *at),
-                    // If the rows could not be written, the next start needs them again.
-                    (Some(_), None) if path.exists() => archive_file(&path.with_extension(DAMAGED)).map(drop),
+                let marked = match (files.contains_key(&file), lacking.contains_key(&file)) {
+                    (false, true) => share(&path),
+                    (true, false) => unmark(&path),
                     _ => Ok(()),
                 };
-                if let Err(error) = recorded {
+                if let Err(error) = marked {
                     warn!(%error, "can't record whether the file {} is damaged; check the disk", path.display());
                 }
             }
             *files = lacking;
-            publish(parts, &files);
+            record(parts, &files);
         }
         !files.is_empty()
     }
@@ -104,22 +111,34 @@ impl Damage {
 
     /// Stops reporting damaged files.
     pub(super) fn retract(parts: &Parts) {
-        publish(parts, &BTreeMap::new());
+        record(parts, &Report::new());
     }
 }
 
 fn reports(parts: &Parts) -> BTreeMap<NodeId, Report> {
     let Some(cluster) = parts.cluster() else { return BTreeMap::new() };
     let (members, facts) = (cluster.members().borrow().clone(), cluster.facts().borrow().clone());
-    let report = |node| Some((node, serde_json::from_slice(facts.get(node, KEY)?).ok()?));
+    let report = |node| Some((node, decode(facts.get(node, KEY)?)?));
     members.live_peers().filter_map(|member| report(member.run.node)).collect()
 }
 
-fn publish(parts: &Parts, files: &BTreeMap<SettingsFile, u64>) {
+fn decode(bytes: &[u8]) -> Option<Report> {
+    serde_json::from_slice::<Vec<_>>(bytes).ok().map(Report::from_iter)
+}
+
+/// Stores the report of this node, and shares it by gossip.
+fn record(parts: &Parts, files: &Report) {
     let Some(cluster) = parts.cluster() else { return };
+    let (path, bytes) = (parts.data_dir.join(KEY), serde_json::to_vec(&Vec::from_iter(files)).unwrap_or_default());
     if files.is_empty() {
-        cluster.retract(KEY);
-    } else if let Err(error) = cluster.publish(KEY, serde_json::to_vec(&Vec::from_iter(files)).unwrap_or_default()) {
+        // The file means nothing without a marked one.
+        drop(std::fs::remove_file(path));
+        return cluster.retract(KEY);
+    }
+    if let Err(error) = base_files::replace(&path, &bytes) {
+        warn!(%error, "can't write the file {}; check the disk", path.display());
+    }
+    if let Err(error) = cluster.publish(KEY, bytes) {
         warn!(%error, "this node can't report its damaged files by gossip; restart this node");
     }
 }
@@ -135,28 +154,31 @@ pub(crate) fn check_files(data_dir: &Path) -> io::Result<()> {
     })
 }
 
-/// Renames a damaged file, so that gossip does not overwrite it. If the file is or was damaged, returns the time of its
-/// last write.
-fn mark(file: SettingsFile, path: &Path) -> Option<u64> {
-    let written = |path: &Path| path.metadata().and_then(|it| it.modified()).ok().map(shared_settings::millis);
+/// Renames a damaged file, so that gossip does not overwrite it. Returns whether the file is or was damaged.
+fn mark(file: SettingsFile, path: &Path) -> bool {
     let marked = path.with_extension(DAMAGED);
     if std::fs::read(path).map_or_else(|error| error.kind() == io::ErrorKind::NotFound, |bytes| file.is_intact(&bytes))
     {
-        return written(&marked);
+        return marked.exists();
     }
     warn!(path = %path.display(), "the file {} is damaged; this node needs its content from another node", path.display());
-    let at = written(path).unwrap_or_default();
     if let Err(error) = std::fs::rename(path, &marked) {
         warn!(%error, "can't rename the damaged file {}; check the disk", path.display());
     }
-    Some(at)
+    true
 }
 
-/// Marks a file that another node has last written `at`, so that this node still misses its rows after a restart.
-fn share(path: &Path, at: u64) -> io::Result<()> {
+/// Marks a file that is damaged on another node, so that this node still misses its rows after a restart.
+fn share(path: &Path) -> io::Result<()> {
     warn!(path = %path.display(), "this new node lacks the file {}, because it is damaged on another node", path.display());
     path.parent().map_or(Ok(()), std::fs::create_dir_all)?;
-    File::create(path.with_extension(DAMAGED))?.set_modified(SystemTime::UNIX_EPOCH + Duration::from_millis(at))
+    File::create(path.with_extension(DAMAGED)).map(drop)
+}
+
+fn unmark(path: &Path) -> io::Result<()> {
+    info!(path = %path.display(), "replaced the damaged file {} with the rows of another node", path.display());
+    // If the rows could not be written, the next start needs them again.
+    if path.exists() { archive_file(&path.with_extension(DAMAGED)).map(drop) } else { Ok(()) }
 }
 
 #[cfg(test)]

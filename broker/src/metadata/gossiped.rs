@@ -13,6 +13,7 @@ use crate::cluster::{AgreeError, SharedSettings, SharedUsers, Status, archive_fi
 use async_trait::async_trait;
 use base_cluster::Cluster;
 use base_kv::{Host, ReplicaId};
+use base_kv_api::balance::ReplicaView;
 use base_rpc::Mesh;
 use base_types::{NodeId, WallMs};
 use futures_util::future::{join, join_all, select_all};
@@ -65,13 +66,13 @@ pub(super) struct Gossiped {
 }
 
 impl Gossiped {
-    /// Reads the files, and shows their rows in the view. The files belong to the cluster with this `lineage`, if any.
+    /// Reads the files, and shows their rows in the view. The files belong to the cluster of `replica`, if any.
     pub(super) fn open(
         parts @ Parts { store, host, mesh, status, data_dir }: &Parts,
-        lineage: Option<u64>,
+        replica: Option<&ReplicaView>,
     ) -> Arc<Self> {
         let cluster = parts.cluster().cloned();
-        let damage = Damage::find(parts, lineage);
+        let damage = Damage::find(parts, replica);
         let open = |name, max| SharedSettings::open(name, max, data_dir, mesh.me().node, cluster.clone());
         let gossiped = Arc::new(Self {
             settings: SETTINGS.map(|(table, name, max)| (table, open(name, max))),
@@ -137,14 +138,12 @@ impl Gossiped {
 
     /// Returns whether the view lacks the rows of a damaged file.
     pub(super) fn lacks_rows(&self, parts: &Parts) -> bool {
-        self.damage.lacks_rows(parts, |file| {
-            let (settings, users) = &*self.shown.lock();
-            let oldest = match file {
-                SettingsFile::Settings(index) => settings.get(index)?.values().map(|entry| entry.version.0).min(),
-                SettingsFile::Users(part) => users.oldest_change(part),
-            };
-            oldest.map(WallMs)
-        })
+        let lacks_rows = self.damage.lacks_rows(parts, |file, node| match file {
+            SettingsFile::Settings(index) => self.settings.get(index).is_some_and(|(_, it)| it.has_settings_of(node)),
+            SettingsFile::Users(part) => self.users.has_part_of(node, part),
+        });
+        self.show_changes();
+        lacks_rows
     }
 
     /// Returns a number that is the same on nodes that show the same rows. Nodes drop expired rows at different times,

@@ -11,7 +11,7 @@
 use super::Metadata;
 use super::damage::Damage;
 use super::gossiped::{Gossiped, Parts};
-use crate::cluster::{awaited_nodes, lineage_at_start, peers_of_lineage};
+use crate::cluster::{awaited_nodes, peers_of_lineage, replica_at_start};
 use base_kv::Role;
 use base_types::{NodeId, WallMs};
 use management::Condition;
@@ -56,8 +56,8 @@ pub(super) struct Migration {
 impl Migration {
     pub(super) fn open(parts: Parts) -> Self {
         let migration = Self { parts: Arc::new(parts), gossiped: Mutex::default(), waiting: Mutex::default() };
-        let lineage = migration.parts.cluster().and_then(lineage_at_start);
-        migration.set(Some(Gossiped::open(&migration.parts, lineage)));
+        let replica = migration.parts.cluster().and_then(replica_at_start);
+        migration.set(Some(Gossiped::open(&migration.parts, replica.as_ref())));
         migration
     }
 

@@ -175,8 +175,10 @@ impl Bridges {
     fn is_orphan(&self, session: &ClientKey, definitions: &BTreeMap<String, Definition>) -> bool {
         let Node { inbox, conditions, .. } = &*self.node;
         definitions.get(orphans::name(session)).is_none_or(|bridge| bridge.session != *session)
-            // A restore adds the bridges after their sessions.
+            // A restore adds the bridges after their sessions, and an unreadable table may have the bridge.
             && !conditions.has(Condition::Restoring)
+            && !conditions.has(Condition::AccessDamaged)
+            && !conditions.has(Condition::AccessUnknown)
             && inbox.leads_session(session)
             && inbox.view(session, 0, 0).is_ok_and(|view| view.is_some())
     }

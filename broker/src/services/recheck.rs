@@ -64,10 +64,12 @@ pub(super) async fn learn_removal<F: Future<Output = bool>>(
     is_gone
 }
 
-/// Fails for the token of a tenant while this node can't tell whether that tenant is disabled (P8).
+/// Fails for a stored token while this node can't tell whether it was removed, or its tenant is disabled (P8).
 pub(crate) fn settings(node: &Node, caller: &Caller) -> Result<(), AskError> {
-    if caller.is_confined && node.conditions.has(Condition::AccessDamaged) {
-        return Err(AskError::Failed("a file with settings is damaged on this node; use another node".to_owned()));
+    if caller.token_version.is_some() && node.conditions.has(Condition::AccessDamaged) {
+        return Err(AskError::Failed(
+            "a file with settings is damaged on this node; use another node, or this node's own API token".to_owned(),
+        ));
     }
     Ok(())
 }

@@ -20,7 +20,8 @@ pub(crate) struct UserChange {
     pub(crate) name: String,
     /// Time of the change in milliseconds since 1970, and the id of the node where it was made.
     pub(crate) version: (u64, u64),
-    /// New password hash and rules; `None` if the user was removed.
+    /// New password hash and rules; `None` if the user was removed. A missing field is damage, and no removal.
+    #[serde(deserialize_with = "Option::deserialize")]
     pub(crate) account: Option<Value>,
 }
 
@@ -133,11 +134,6 @@ impl Directory {
     pub(super) fn part(&self, index: usize) -> Vec<UserChange> {
         let entries = self.parts.get(index).into_iter().flat_map(|part| &part.entries);
         entries.map(|(name, entry)| change(name, entry)).collect()
-    }
-
-    /// Returns the time of the oldest change in a part.
-    pub(crate) fn oldest_change(&self, index: usize) -> Option<u64> {
-        self.parts.get(index)?.entries.values().map(|entry| entry.version.0).min()
     }
 
     /// Returns a digest of each part. Two nodes with the same digest have the same users in this part.
