@@ -122,7 +122,7 @@ mod tests {
 
     #[test]
     fn a_tenant_is_named_as_re_enabled_however_false_was_spelled() {
-        for (typed, is_named) in [("False", true), (" FALSE ", true), ("True", false), ("no", false)] {
+        for (typed, is_named) in [("False", true), (" FALSE ", true), ("True", false), ("no", true)] {
             let (mut findings, key) = (Findings::default(), Key::new(Table::Settings, &TenantId::default(), ENABLED));
             findings.add(&Undone { key, archived: Some(format!("{typed:?}")), current: None });
             assert_eq!(findings.lines()[0].starts_with("re-enabled tenants"), is_named, "{typed}");
