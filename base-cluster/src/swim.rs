@@ -234,6 +234,7 @@ impl Swim {
                 self.seeds.refused(from, refusal);
                 if refusal == Refusal::Misdirected {
                     self.caller = Some(from);
+                    self.search_at = self.search_at.min(now + SEARCH_PAUSE);
                 }
             }
         }

@@ -102,9 +102,9 @@ impl Swim {
         Ok(())
     }
 
-    /// Sends [`Hello`] questions to find missing nodes. While this node is alone, it asks all seeds, all addresses that
-    /// it ever knew and the last caller, once a second. Otherwise it asks the seeds at which no live node was found,
-    /// and a few dead nodes, at intervals that grow to 5 s.
+    /// Sends [`Hello`] questions to find missing nodes. While this node is alone, it asks all seeds and all addresses
+    /// that it ever knew, once a second. Otherwise it asks the seeds at which no live node was found, and a few dead
+    /// nodes, at intervals that grow to 5 s. It also asks a node that probes an earlier process at this address.
     pub(super) fn search(&mut self) {
         let outside = match self.standing {
             Standing::Outside => true,
@@ -133,7 +133,7 @@ impl Swim {
             targets.entry(*address).or_insert(0);
         }
         // Other nodes look for this address only after they have declared its earlier process dead.
-        if let Some(caller) = self.caller.take().filter(|_| outside) {
+        if let Some(caller) = self.caller.take() {
             targets.entry(caller).or_insert(0);
         }
         for (address, token) in targets {

@@ -14,10 +14,8 @@ use std::time::Duration;
 /// and nodes that left count too, because their data may return. Otherwise the live node with the smallest ID creates
 /// the range:
 ///
-/// - if it has no other seeds ([`Joined::Alone`]), when no other node has contacted it for six seconds, or the set of
-///   live nodes has not changed for a second;
-/// - when a majority of the seeds is alive and the set of live nodes has not changed for a second
-///   ([`Joined::Majority`]);
+/// - when it has no other seeds ([`Joined::Alone`]) or a majority of them is alive ([`Joined::Majority`]), and the set
+///   of live nodes has not changed for a second, or for six seconds if there are fewer than three;
 /// - without a majority of the seeds, only after `bootstrapTimeoutSec` seconds, and never if that option is not set
 ///   ([`Joined::Looking`]).
 ///
@@ -42,8 +40,8 @@ pub struct RangeBootstrap {
 
 /// Time for which the set of live nodes must not change before a range is created.
 const STABLE: Duration = Duration::from_secs(1);
-/// Time for which a node without other seeds waits to be contacted. It may be the seed of a running cluster, and have
-/// lost its disk. The nodes of that cluster look for it at least every five seconds.
+/// Time for which one or two nodes wait to be contacted. They may be the seeds of a running cluster, and have lost
+/// their disks. The nodes of that cluster look for them at least every five seconds.
 const UNSOUGHT: Duration = Duration::from_secs(6);
 
 /// The state that must not change for a while before a range is created: whether this node has found its seeds, which
@@ -143,8 +141,8 @@ impl Balancer for RangeBootstrap {
                 maker.map_or_else(|| "a node that is not shutting down".to_owned(), |node| format!("node {node}"));
             return self.wait(SOON, format!("range {id}: waits for {who} to create it"));
         }
-        let (stable, why) = if landscape.joined == Joined::Alone && alive().count() == 1 {
-            (UNSOUGHT, "waits a few seconds in case this node is the seed of a running cluster")
+        let (stable, why) = if joined && alive().count() < 3 {
+            (UNSOUGHT, "waits a few seconds in case this node is a seed of a running cluster")
         } else {
             (STABLE, "waits until the set of live nodes has not changed for a second")
         };

@@ -145,7 +145,7 @@ fn a_node_without_other_seeds_creates_the_range_after_a_running_cluster_would_ha
 #[test]
 fn of_a_majority_the_smallest_makes_the_range_when_nothing_changes() {
     let mut balancer = RangeBootstrap::new(BTreeSet::from([0]), Some(seconds(5)));
-    assert_eq!(balancer.balance(seconds(0), &nodes(2)), Decision::WakeAfter(seconds(1)));
+    assert_eq!(balancer.balance(seconds(0), &nodes(2)), Decision::WakeAfter(seconds(6)));
     assert_eq!(balancer.balance(seconds(1), &nodes(3)), Decision::WakeAfter(seconds(1)));
     let make = Decision::Now(Command::Bootstrap { id: 0 });
     assert_eq!(balancer.balance(seconds(2), &nodes(3)), make);
