@@ -43,8 +43,8 @@ section! {
         /// Seed nodes to contact at startup, as a list or comma-separated string of `host:port`. The node retries until
         /// one responds. Use the same list on all nodes; it may include the node itself.
         ///
-        /// If this key and clusterDomainName are both empty, the node bootstraps a cluster by itself and waits for
-        /// other nodes to join.
+        /// If this key and clusterDomainName are both empty, a node without data bootstraps a cluster by itself, unless
+        /// a running cluster contacts it within 6 s.
         seed_endpoints: Vec<Endpoint> = Vec::new(), "seedEndpoints";
         /// DNS name that resolves to additional seeds. They must use the same port as this node.
         cluster_domain_name: Option<String> = None, "clusterDomainName";
