@@ -25,7 +25,10 @@ fn three<'a>(net: &'a Net, setup: ClusterSetup, scratch: &TempDir) -> io::Result
 
 /// Waits until a node is ready, and checks that it votes in each range by then.
 fn votes_when_ready(cluster: &Cluster<'_>, node: usize) -> io::Result<()> {
-    wait_until("the new node is ready", LIMIT, || Ok(cluster.unready(node).is_none()))?;
+    wait_until("the new node is ready", LIMIT, || Ok(cluster.unready(node).is_none())).map_err(|error| {
+        let status = cluster.run(0, &["status"]).map(|(_, text)| text);
+        io::Error::other(format!("{error}; {:?}; {status:?}", cluster.unready(node)))
+    })?;
     let status = cluster.json(node, "/cluster")?;
     let all = |list: &Value| list.as_array().cloned().unwrap_or_default();
     let ranges: Vec<Value> = all(&status["stores"]).iter().flat_map(|store| all(&store["ranges"])).collect();
