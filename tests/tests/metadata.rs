@@ -11,7 +11,8 @@ use std::time::Duration;
 use std::{fs, io, thread};
 use tempfile::TempDir;
 
-const LIMIT: Duration = Duration::from_secs(120);
+/// A cluster that starts without one of its voters waits a minute for it.
+const LIMIT: Duration = Duration::from_secs(300);
 const IN_USE: &str = "-Dauth.providers=clusterUsers";
 const PASSWORD: &str = "qT7vK2xW9mB4nR6zL8cH3jF5";
 
