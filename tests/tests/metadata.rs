@@ -11,8 +11,9 @@ use std::time::Duration;
 use std::{fs, io, thread};
 use tempfile::TempDir;
 
-/// A cluster that starts without one of its voters waits a minute for it.
-const LIMIT: Duration = Duration::from_secs(300);
+const LIMIT: Duration = Duration::from_secs(120);
+/// [`LIMIT`] plus the minute for which a starting cluster waits for a missing voter.
+const LIMIT_WITHOUT_VOTER: Duration = Duration::from_secs(180);
 const IN_USE: &str = "-Dauth.providers=clusterUsers";
 const PASSWORD: &str = "qT7vK2xW9mB4nR6zL8cH3jF5";
 
@@ -450,7 +451,7 @@ fn only_a_node_with_intact_bans_ends_the_refusal_of_damaged_and_new_nodes() -> i
     assert!(cluster.data(new).join("bans.damaged").exists());
     // A later ban does not replace the lost ones.
     cluster.run(0, &["ban", "add", "client", "latecomer"])?;
-    wait_until("the new node has the later ban", LIMIT, || {
+    wait_until("the new node has the later ban", LIMIT_WITHOUT_VOTER, || {
         Ok(cluster.run(new, &["ban", "list"])?.1.contains("latecomer"))
     })?;
     assert_ne!(connack(cluster.mqtt(new), "rogue"), Some(0));
@@ -469,7 +470,9 @@ fn an_intact_member_replaces_a_damaged_file_even_if_it_had_no_rows() -> io::Resu
     fs::write(parts.find(|file| !file.exists()).unwrap_or_default(), "[")?;
     // Without the fourth node, no import ends the refusal.
     (0..3).try_for_each(|node| cluster.launch(node))?;
-    wait_until("the damaged node enforces the bans", LIMIT, || Ok(connack(cluster.mqtt(0), "rogue") == Some(0x8a)))?;
+    wait_until("the damaged node enforces the bans", LIMIT_WITHOUT_VOTER, || {
+        Ok(connack(cluster.mqtt(0), "rogue") == Some(0x8a))
+    })?;
     wait_until("the damaged node is ready", LIMIT, || Ok(cluster.unready(0).is_none()))
 }
 
