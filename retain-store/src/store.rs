@@ -256,7 +256,14 @@ impl RetainStore {
             false => Command::encode_tell(tenant, &message),
         };
         let published = self.range.mutate(self.guard(tenant, Command::encode_once(from, &publish)));
-        Box::pin(async move { changed(reply(published.await)?, topics_max) })
+        let figures = Arc::clone(&self.figures);
+        Box::pin(async move {
+            let reply = reply(published.await)?;
+            if reply == Reply::Outdated {
+                figures.outdated.fetch_add(1, Ordering::Relaxed);
+            }
+            changed(reply, topics_max)
+        })
     }
 
     /// Returns the position of the last message that the [`RetainListener`](crate::api::RetainListener) of this node

@@ -404,6 +404,14 @@ async fn what_was_long_on_its_way_counts_as_set_and_replaced() {
 }
 
 #[tokio::test]
+async fn an_outdated_will_counts_as_dropped() {
+    let (_ahead, behind, ..) = ahead_and_behind().await;
+    let (behind, will) = (behind.in_cluster(), Arc::new(of("d", message("a", "gone", None))));
+    assert_eq!(behind.publish_will(&tenant("t"), will, live(1)).await, Err(RetainError::Outdated));
+    assert_eq!(behind.outdated(), 1);
+}
+
+#[tokio::test]
 async fn who_has_seen_a_message_can_replace_it_whatever_the_clocks_say() {
     let (store, range, clock) = store(RetainConfig::default());
     let ahead = Arc::new(ManualClock::new(WallMs(3_600_000)));
