@@ -43,12 +43,11 @@ pub(crate) struct Swim {
     rng: SmallRng,
     me: Peer,
     standing: Standing,
-    /// Time of the next search for missing nodes. `search_pause` is the time from that search to the one after it.
+    /// Time of the next search for missing nodes.
     search_at: Instant,
-    search_pause: Duration,
     /// Sender of the last packet that was meant for an earlier process at this address.
     caller: Option<SocketAddr>,
-    /// Time until which a node without other seeds counts as looking, because distant nodes probe it less often.
+    /// Time until which this node counts as looking, because the nodes of a slow cluster probe it less often.
     looks_until: Instant,
     started: Instant,
     renewed: Option<Instant>,
@@ -137,7 +136,6 @@ impl Swim {
             me,
             standing: Standing::Outside,
             search_at: now,
-            search_pause: SEARCH_PAUSE,
             caller: None,
             looks_until: now + PROBED_WITHIN * options.timing_factor.saturating_sub(1),
             started: now,
@@ -234,7 +232,7 @@ impl Swim {
                 self.seeds.refused(from, refusal);
                 if refusal == Refusal::Misdirected {
                     self.caller = Some(from);
-                    self.search_at = self.search_at.min(now + SEARCH_PAUSE);
+                    self.search_at = self.search_at.min(now + SEARCH_PAUSE / 4);
                 }
             }
         }
@@ -289,9 +287,6 @@ impl Swim {
                 self.standing = Standing::Active;
                 self.active_since = Some(now);
                 self.unheard = None;
-                self.search_pause = SEARCH_PAUSE;
-                // Ask the seeds that are still missing within a second.
-                self.search_at = self.search_at.min(now + SEARCH_PAUSE);
             }
             Notice::Outside => {
                 self.standing = Standing::Outside;
@@ -423,10 +418,10 @@ impl Swim {
     }
 
     pub(crate) fn joined(&mut self, known: impl Fn(NodeId) -> bool, now: Instant) -> Joined {
-        match self.seeds.joined(&self.view, known, now) {
-            Joined::Alone if now < self.looks_until => Joined::Looking { since: self.started },
-            joined => joined,
+        if now < self.looks_until {
+            return Joined::Looking { since: self.started };
         }
+        self.seeds.joined(&self.view, known, now)
     }
 
     /// Returns the seeds that have not answered in the 10 s since this node joined the cluster, or later.

@@ -35,10 +35,9 @@ struct Welcome {
 const HELLO_LENGTH: usize = 144;
 /// Maximum number of [`Hello`] questions that a node answers per second.
 const WELCOMES_PER_SECOND: u32 = 256;
-/// Pause between two searches while this node is alone.
+/// Pause between two searches. `RangeBootstrapBalancer` lets empty seeds wait for longer than this before they found a
+/// cluster.
 pub(super) const SEARCH_PAUSE: Duration = Duration::from_secs(1);
-/// `RangeBootstrapBalancer` lets an empty seed wait for longer than this before it founds a cluster.
-const SEARCH_PAUSE_MAX: Duration = Duration::from_secs(5);
 /// Number of dead nodes to which each search sends a [`Hello`].
 const DEAD_ASKED: usize = 3;
 
@@ -103,14 +102,14 @@ impl Swim {
     }
 
     /// Sends [`Hello`] questions to find missing nodes. While this node is alone, it asks all seeds and all addresses
-    /// that it ever knew, once a second. Otherwise it asks the seeds at which no live node was found, and a few dead
-    /// nodes, at intervals that grow to 5 s. It also asks a node that probes an earlier process at this address.
+    /// that it ever knew. Otherwise it asks the seeds at which no live node was found, and a few dead nodes. It also
+    /// asks a node that probes an earlier process at this address.
     pub(super) fn search(&mut self) {
         let outside = match self.standing {
             Standing::Outside => true,
             Standing::Active => false,
             Standing::Left(_) | Standing::Fenced(..) => {
-                self.search_at = self.effects.now + SEARCH_PAUSE_MAX;
+                self.search_at = self.effects.now + SEARCH_PAUSE;
                 return;
             }
         };
@@ -139,9 +138,8 @@ impl Swim {
         for (address, token) in targets {
             self.send_hello(address, token);
         }
-        self.search_pause = if outside { SEARCH_PAUSE } else { (self.search_pause * 2).min(SEARCH_PAUSE_MAX) };
         let jitter = self.rng.random_range(0.7..1.0);
-        self.search_at = self.effects.now + self.search_pause.mul_f64(jitter);
+        self.search_at = self.effects.now + SEARCH_PAUSE.mul_f64(jitter);
     }
 
     fn send_hello(&mut self, address: SocketAddr, token: u32) {

@@ -304,6 +304,22 @@ fn the_only_seed_finds_its_cluster_before_its_earlier_process_is_declared_dead()
 }
 
 #[test]
+fn restarted_seeds_learn_of_their_cluster_within_two_seconds() {
+    const SEEDS: [u64; 3] = [1, 2, 3];
+    for seed in 0..80 {
+        let mut sim = Sim::new(seed);
+        (1..=5).for_each(|node| sim.boot(node, &SEEDS));
+        sim.until(10, "all know all", Sim::is_whole);
+        sim.run(Duration::from_secs(20));
+        SEEDS.into_iter().for_each(|node| sim.kill(node));
+        sim.run(Duration::from_millis(250 * seed));
+        SEEDS.into_iter().for_each(|node| sim.boot(node, &SEEDS));
+        let knows_cluster = |swim: &Swim| swim.members().nodes.keys().any(|node| !SEEDS.contains(&node.0));
+        sim.until(2, "each seed knows another node", |sim| SEEDS.iter().all(|node| knows_cluster(&sim.nodes[node])));
+    }
+}
+
+#[test]
 fn a_node_without_other_seeds_is_alone() {
     let mut sim = Sim::new(1);
     sim.boot(1, &[1]);

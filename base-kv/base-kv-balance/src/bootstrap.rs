@@ -15,7 +15,7 @@ use std::time::Duration;
 /// the range:
 ///
 /// - when it has no other seeds ([`Joined::Alone`]) or a majority of them is alive ([`Joined::Majority`]), and the set
-///   of live nodes has not changed for a second, or for six seconds if there are fewer than three;
+///   of live nodes has not changed for two seconds, or for six seconds if there are fewer than three;
 /// - without a majority of the seeds, only after `bootstrapTimeoutSec` seconds, and never if that option is not set
 ///   ([`Joined::Looking`]).
 ///
@@ -38,10 +38,10 @@ pub struct RangeBootstrap {
     why: String,
 }
 
-/// Time for which the set of live nodes must not change before a range is created.
-const STABLE: Duration = Duration::from_secs(1);
-/// Time for which one or two nodes wait to be contacted. They may be the seeds of a running cluster, and have lost
-/// their disks. The nodes of that cluster look for them at least every five seconds.
+/// Time for which the set of live nodes must not change before a range is created. These nodes may be the seeds of a
+/// running cluster, and have lost their disks. The other nodes of that cluster look for them every second.
+const STABLE: Duration = Duration::from_secs(2);
+/// Like [`STABLE`], for one or two nodes. Releases up to 0.3.0 look for their seeds only every five seconds.
 const UNSOUGHT: Duration = Duration::from_secs(6);
 
 /// The state that must not change for a while before a range is created: whether this node has found its seeds, which
@@ -141,13 +141,9 @@ impl Balancer for RangeBootstrap {
                 maker.map_or_else(|| "a node that is not shutting down".to_owned(), |node| format!("node {node}"));
             return self.wait(SOON, format!("range {id}: waits for {who} to create it"));
         }
-        let (stable, why) = if joined && alive().count() < 3 {
-            (UNSOUGHT, "waits a few seconds in case this node is a seed of a running cluster")
-        } else {
-            (STABLE, "waits until the set of live nodes has not changed for a second")
-        };
+        let stable = if joined && alive().count() < 3 { UNSOUGHT } else { STABLE };
         if let Some(left) = stable.checked_sub(lasting).filter(|left| !left.is_zero()) {
-            return self.wait(left, format!("range {id}: {why}"));
+            return self.wait(left, format!("range {id}: waits a few seconds for other nodes, which may have it"));
         }
         self.why = match landscape.joined {
             Joined::Alone => format!("no node has range {id}, and this node has no other seeds"),

@@ -1,7 +1,8 @@
 //! Runs the balancers on many simulated clusters with faults and outdated views.
 
 use super::world::{Group, TICK, World, quorum};
-use base_kv_api::balance::Command;
+use crate::view::members_of_ranges;
+use base_kv_api::balance::{Command, Liveness};
 use std::time::Duration;
 
 /// Returns the random seeds for a test. `HERMOD_SIM_SEEDS` sets their number, and `HERMOD_SIM_SEED` selects a single
@@ -204,6 +205,19 @@ fn a_replica_that_was_away_while_its_recovery_was_undone_gives_way() {
         world.start(4);
         assert_settled(&mut world, seed);
     }
+}
+
+#[test]
+fn an_undone_recovery_that_a_dead_node_reports_does_not_count() {
+    let mut world = World::new(1, 3, 3, -1, 1);
+    (0..3).for_each(|node| world.start(node));
+    assert_settled(&mut world, 1);
+    let mut landscape = world.landscape(0);
+    let current = members_of_ranges(&landscape)[0].range;
+    let (_, dead) = landscape.nodes.iter_mut().find(|(id, _)| **id != landscape.me).unwrap();
+    dead.liveness = Liveness::Dead(Duration::ZERO);
+    dead.replicas[0].range.epoch += 1;
+    assert_eq!(members_of_ranges(&landscape).iter().map(|it| it.range).collect::<Vec<_>>(), [current]);
 }
 
 #[test]

@@ -146,9 +146,9 @@ fn a_node_without_other_seeds_creates_the_range_after_a_running_cluster_would_ha
 fn of_a_majority_the_smallest_makes_the_range_when_nothing_changes() {
     let mut balancer = RangeBootstrap::new(BTreeSet::from([0]), Some(seconds(5)));
     assert_eq!(balancer.balance(seconds(0), &nodes(2)), Decision::WakeAfter(seconds(6)));
-    assert_eq!(balancer.balance(seconds(1), &nodes(3)), Decision::WakeAfter(seconds(1)));
+    assert_eq!(balancer.balance(seconds(1), &nodes(3)), Decision::WakeAfter(seconds(2)));
     let make = Decision::Now(Command::Bootstrap { id: 0 });
-    assert_eq!(balancer.balance(seconds(2), &nodes(3)), make);
+    assert_eq!(balancer.balance(seconds(3), &nodes(3)), make);
     let mut other = RangeBootstrap::new(BTreeSet::from([0]), Some(seconds(5)));
     for second in 0..9 {
         assert!(is_quiet(&other.balance(seconds(second), &Landscape { me: NodeId(2), ..nodes(3) })));
@@ -219,13 +219,13 @@ fn a_new_store_is_spread_over_several_ranges_if_enough_nodes_share_it() {
     assert!(is_quiet(&balancer.balance(seconds(0), &nodes(3))) && is_quiet(&balancer.balance(MINUTE, &nodes(3))));
     assert!(balancer.why().contains("single range"), "{}", balancer.why());
     assert!(is_quiet(&balancer.balance(seconds(61), &nodes(4))));
-    assert_eq!(balancer.balance(seconds(62), &nodes(4)), create);
+    assert_eq!(balancer.balance(seconds(63), &nodes(4)), create);
     assert_eq!(objection(&nodes(4), &Command::CreateRanges { ids: parts.clone() }), None);
     // The fourth node starts later.
     let early = Landscape { missing_seeds: 1, ..nodes(3) };
     let mut balancer = RangeSplit::new(parts.clone(), 4);
     assert!(is_quiet(&balancer.balance(seconds(0), &early)));
-    assert_eq!(balancer.balance(seconds(1), &early), create);
+    assert_eq!(balancer.balance(seconds(2), &early), create);
 }
 
 #[test]
