@@ -3,8 +3,8 @@
 use crate::lineages::other_lineage;
 use crate::recovery::{hope, is_lost};
 use crate::view::{is_alive, led, quorum, replicas, takes, unreported};
-use base_kv_api::balance::{Command, Joined, Landscape, Liveness, ReplicaView, Role, Room};
-use base_kv_api::recovery::{Answer, Member, Recovery};
+use base_kv_api::balance::{Command, Joined, Landscape, ReplicaView, Role, Room};
+use base_kv_api::recovery::{Member, Recovery};
 use base_kv_api::{RangeId, ReplicaId};
 use base_types::NodeId;
 use std::collections::BTreeSet;
@@ -234,13 +234,9 @@ fn recover(landscape: &Landscape, order: &Recovery) -> Result<(), String> {
     if lost + quorum(voters.len()) <= voters.len() && !hopes.is_empty() {
         return Err(format!("range {range}: its majority is not lost: {}", hopes.join(", ")));
     }
-    let is_stopped = |member: &&&Member| {
-        let liveness = landscape.nodes.get(&member.node).map(|node| node.liveness);
-        matches!(member.answer, Answer::Unreachable) && matches!(liveness, Some(Liveness::Left(_)))
-    };
-    let here = voters.iter().filter(|voter| matches!(voter.answer, Answer::Here(_))).count();
-    if here + voters.iter().filter(is_stopped).count() >= quorum(voters.len()) {
-        return Err(format!("range {range}: nodes with a majority of its voters were shut down normally; start them"));
+    // During a change of voters, a single lost voter can be the majority of the old or the new ones.
+    if lost == 0 {
+        return Err(format!("range {range}: none of its voters is lost"));
     }
     Ok(())
 }

@@ -229,9 +229,9 @@ fn majorities_that_are_lost_recover_and_all_settles() {
 fn majorities_of_several_ranges_recover_and_all_settles() {
     lose_majorities(seeds(40), 4);
     // A voter returns between the decision to recover a range and the recovery.
-    lose_majorities(89..90, 4);
-    // A node that never returns has reported a Raft group whose recovery is undone later.
-    lose_majorities(424..425, 4);
+    lose_majorities(51..52, 4);
+    // The only voter is lost while two more are being added.
+    lose_majorities(672..673, 4);
 }
 
 /// Tests ranges that lose the majority of their voters, because nodes crash, lose their disks, are cut off from the

@@ -3,7 +3,7 @@
 use base_kv_api::balance::{Balancer, Command, Decision, Joined, Landscape, Liveness, NodeView, Role};
 use base_kv_api::recovery::{Answer, Member, Standing, Survey};
 use base_kv_api::{RangeId, ReplicaId};
-use base_kv_balance::{Recovery, RecoveryMode};
+use base_kv_balance::{Recovery, RecoveryMode, objection};
 use base_types::{Incarnation, NodeId, NodeRun};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -126,4 +126,18 @@ fn a_replica_without_data_never_recovers() {
     let empty = lost_majority(0, &[1], false, true);
     assert_eq!(recovers(RecoveryMode::Lossy, &empty).0, None);
     assert_eq!(recovers(RecoveryMode::Safe, &empty).0, None);
+}
+
+/// Node 1 was the only voter, and is lost while the voters change to nodes 1 to 3.
+#[test]
+fn a_range_is_recovered_if_only_its_old_voters_lack_a_majority() {
+    let mut landscape = lost_majority(3, &[2, 3], false, true);
+    let mut balancer = Recovery::new(RecoveryMode::Lossy, TIMEOUT);
+    balancer.balance(Duration::ZERO, &landscape);
+    let Decision::Now(command) = balancer.balance(TIMEOUT, &landscape) else { panic!("{}", balancer.why()) };
+    assert_eq!(objection(&landscape, &command), None);
+
+    landscape.nodes.get_mut(&NodeId(1)).unwrap().liveness = Liveness::Left(TIMEOUT);
+    assert!(objection(&landscape, &command).unwrap().contains("was shut down normally"));
+    assert!(objection(&lost_majority(3, &[2, 1, 3], false, true), &command).unwrap().contains("none of its voters"));
 }
