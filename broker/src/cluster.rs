@@ -44,7 +44,7 @@ pub(crate) use control::Control;
 pub(crate) use dead_nodes::run_dead_nodes;
 pub(crate) use facts::is_draining;
 pub(crate) use history_events::{Home, describe_member, log_recovery, range_recovered};
-pub(crate) use lineage::{archive_file, is_of_other_cluster, peers_of_lineage, replica_at_start};
+pub(crate) use lineage::{archive_file, is_of_other_cluster, peers_of_lineage};
 pub(crate) use log_format::{awaited_nodes, wait_for_newest as wait_for_log_format};
 pub(crate) use membership::Membership;
 pub(crate) use network::{InCluster, JoinError, Sockets, check_certificates, listen, start_gossip};

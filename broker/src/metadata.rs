@@ -12,7 +12,7 @@ pub(crate) mod released;
 pub(crate) mod undone;
 mod users;
 
-pub(crate) use damage::check_files;
+pub(crate) use damage::{FileError, check_files};
 
 use crate::cluster::Membership;
 use base_kv::{Host, Range};

@@ -406,7 +406,6 @@ impl management::Cluster for Nodes {
     }
 
     async fn change(&self, caller: &Caller, question: Question) -> Result<Changed<Value>, AskError> {
-        recheck::settings(&self.node, caller)?;
         let editor = Editor::new(&self.metadata.store, self.membership.as_deref(), self.services.tokens.author(caller));
         let audit = editor.audit_guard(|text| {
             tracing::info!(target: telemetry::AUDIT, by = %caller, "{text}");

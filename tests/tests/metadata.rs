@@ -12,8 +12,6 @@ use std::{fs, io, thread};
 use tempfile::TempDir;
 
 const LIMIT: Duration = Duration::from_secs(120);
-/// [`LIMIT`] plus the minute for which a starting cluster waits for a missing voter.
-const LIMIT_WITHOUT_VOTER: Duration = Duration::from_secs(180);
 const IN_USE: &str = "-Dauth.providers=clusterUsers";
 const PASSWORD: &str = "qT7vK2xW9mB4nR6zL8cH3jF5";
 
@@ -436,68 +434,38 @@ fn an_upgrade_waits_until_the_nodes_that_a_recovery_has_dropped_are_evicted() ->
     released::wait_migrated(&cluster.data(1))
 }
 
-#[test]
-fn only_a_node_with_intact_bans_ends_the_refusal_of_damaged_and_new_nodes() -> io::Result<()> {
-    let (net, scratch) = (Net::loopback(5), released::unpack(&released::folder().join("0.3.0-cluster.tar.gz"))?);
-    let mut cluster = Cluster::prepare(&net, ClusterSetup::of(5)?.in_eight_ranges(), scratch.path())?;
-    let (damaged, intact, new) = ([0, 1, 2], 3, 4);
-    damaged.iter().try_for_each(|node| fs::write(cluster.data(*node).join("bans.json"), "{"))?;
-    damaged.into_iter().chain([new]).try_for_each(|node| cluster.launch(node))?;
-    for node in [new].into_iter().chain(damaged) {
-        wait_until("the node reports the damage", LIMIT, || {
-            Ok(cluster.unready(node).is_some_and(|why| why.contains("users or bans is damaged")))
-        })?;
-    }
-    assert!(cluster.data(new).join("bans.damaged").exists());
-    // A later ban does not replace the lost ones.
-    cluster.run(0, &["ban", "add", "client", "latecomer"])?;
-    wait_until("the new node has the later ban", LIMIT_WITHOUT_VOTER, || {
-        Ok(cluster.run(new, &["ban", "list"])?.1.contains("latecomer"))
-    })?;
-    assert_ne!(connack(cluster.mqtt(new), "rogue"), Some(0));
-
-    cluster.launch(intact)?;
-    wait_until("all nodes are ready", LIMIT, || Ok((0..5).all(|node| cluster.unready(node).is_none())))?;
-    assert_eq!(connack(cluster.mqtt(new), "rogue"), Some(0x8a));
+/// Starts a node whose file of bans is damaged, and checks that it exits without changing the file.
+fn refuses_damaged_bans(cluster: &mut Cluster<'_>, node: usize) -> io::Result<()> {
+    let (file, damaged) = (cluster.data(node).join("bans.json"), r#"{"format":1,"entries":{"client/thi"#);
+    fs::write(&file, damaged)?;
+    cluster.launch(node)?;
+    wait_until("the node exits", LIMIT, || Ok(cluster.left(node)?.is_some_and(|status| status.code() == Some(1))))?;
+    let log = fs::read_to_string(cluster.log(node))?;
+    assert!(log.contains("bans.json is damaged") && log.contains("from another node"), "{log}");
+    assert_eq!(fs::read_to_string(file)?, damaged);
     Ok(())
 }
 
 #[test]
-fn an_intact_member_replaces_a_damaged_file_even_if_it_had_no_rows() -> io::Result<()> {
+fn a_node_with_damaged_bans_starts_once_its_file_is_replaced_or_deleted() -> io::Result<()> {
     let (net, scratch) = (Net::loopback(4), released::unpack(&released::folder().join("0.3.0-cluster.tar.gz"))?);
     let mut cluster = Cluster::prepare(&net, ClusterSetup::of(4)?.in_eight_ranges(), scratch.path())?;
-    let mut parts = (0..).map(|part| cluster.data(0).join(format!("users/{part:02}.json")));
-    fs::write(parts.find(|file| !file.exists()).unwrap_or_default(), "[")?;
-    // Without the fourth node, no import ends the refusal.
-    (0..3).try_for_each(|node| cluster.launch(node))?;
-    wait_until("the damaged node enforces the bans", LIMIT_WITHOUT_VOTER, || {
-        Ok(connack(cluster.mqtt(0), "rogue") == Some(0x8a))
-    })?;
-    wait_until("the damaged node is ready", LIMIT, || Ok(cluster.unready(0).is_none()))
+    (0..2).try_for_each(|node| refuses_damaged_bans(&mut cluster, node))?;
+    let [replaced, deleted, intact] = [0, 1, 2].map(|node| cluster.data(node).join("bans.json"));
+    fs::copy(intact, replaced)?;
+    fs::remove_file(deleted)?;
+    cluster.launch_all(LIMIT)?;
+    (0..4).try_for_each(|node| released::wait_migrated(&cluster.data(node)))?;
+    assert_eq!([0, 1, 2, 3].map(|node| connack(cluster.mqtt(node), "rogue")), [Some(0x8a); 4]);
+    Ok(())
 }
 
 #[test]
-fn an_upgraded_node_with_damaged_bans_refuses_clients_and_says_why() -> io::Result<()> {
+fn a_single_node_with_damaged_bans_starts_once_its_file_is_deleted() -> io::Result<()> {
     let (net, scratch) = (Net::loopback(1), released::unpack(&released::folder().join("0.3.0-stopped.tar.gz"))?);
-    let data = scratch.path().join("node1");
-    fs::rename(scratch.path().join("data"), &data)?;
-    fs::write(data.join("bans.json"), r#"{"format":1,"entries":{"client/thi"#)?;
+    fs::rename(scratch.path().join("data"), scratch.path().join("node1"))?;
     let mut cluster = Cluster::prepare(&net, ClusterSetup::of(1)?, scratch.path())?;
-    // A restart must not make the node forget the damage.
-    for _ in 0..2 {
-        cluster.launch(0)?;
-        wait_until("the node reports the damage", LIMIT, || {
-            assert_ne!(connack(cluster.mqtt(0), "thief"), Some(0));
-            Ok(cluster.unready(0).is_some_and(|why| why.contains("users or bans is damaged")))
-        })?;
-        assert_ne!(connack(cluster.mqtt(0), "thief"), Some(0));
-        let (code, text) = cluster.run(0, &["backup", "create", &scratch.path().join("b").display().to_string()])?;
-        assert!(code != Some(0) && text.contains("a backup would be incomplete"), "{text}");
-        cluster.kill(0)?;
-    }
-    let log = fs::read_to_string(cluster.log(0))?;
-    assert!(log.contains("bans.json is damaged"), "{log}");
-
-    fs::remove_file(data.join("bans.damaged"))?;
+    refuses_damaged_bans(&mut cluster, 0)?;
+    fs::remove_file(cluster.data(0).join("bans.json"))?;
     cluster.launch_all(LIMIT)
 }

@@ -186,13 +186,6 @@ conditions! {
         .blocks(&[Ready, Connect, Publish, Will])
         .brief()
         .omits_connack();
-    AccessDamaged "access_damaged" =>
-        row("access", Critical, Node, "this node accepts no clients, because a file with users or bans is damaged")
-        .blocks(&[Ready, Connect, Publish, Will])
-        .remedy(
-            "Start the other nodes of the cluster. If that does not help, stop the node, restore the file if you have a copy, \
-             delete the one that ends with .damaged in the data directory, and start the node",
-        );
     Stopping "stopping" => row("clients", Warning, Local, "this node accepts no clients, because it is being stopped")
         .blocks(&[Ready])
         .alert("HermodNotReady");

@@ -1,5 +1,6 @@
 //! Explains to an operator why a data directory can't be used.
 
+use crate::metadata::FileError;
 use base_cluster::IdentityError;
 use base_kv::{ExecuteError, OpenError};
 use std::fmt;
@@ -73,8 +74,13 @@ impl Unusable {
         Self { directory: directory.to_owned(), cause: Cause::Explained, detail }
     }
 
-    pub(super) fn file(directory: &Path, in_cluster: bool, error: &std::io::Error) -> Self {
-        Self::new(directory, in_cluster, error.to_string())
+    pub(super) fn file(directory: &Path, in_cluster: bool, error: &FileError) -> Self {
+        match error {
+            FileError::Unreadable { .. } => Self::new(directory, in_cluster, error.to_string()),
+            FileError::DamagedRows(_) | FileError::DamagedQueue(_) => {
+                Self { directory: directory.to_owned(), cause: Cause::Explained, detail: error.to_string() }
+            }
+        }
     }
 
     /// Explains why a node without a cluster can't create the Raft group (range) of a store.

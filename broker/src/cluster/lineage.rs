@@ -13,7 +13,6 @@ use super::shared_settings::{millis, now_millis};
 use super::{STORES, facts, log_format};
 use base_cluster::{Cluster, Joined};
 use base_kv::Host;
-use base_kv_api::balance::ReplicaView;
 use base_types::{NodeId, NodeRun};
 use metadata_store::LOG_FORMAT;
 use std::collections::{BTreeMap, BTreeSet};
@@ -52,12 +51,6 @@ pub(super) fn publish_at_start(cluster: &Cluster, host: &Host) {
     if let Err(error) = cluster.publish(AT_START, facts::encode_replicas(&host.replicas(STORE))) {
         warn!(%error, "this node can't share the lineage of its stores by gossip; restart this node");
     }
-}
-
-/// Returns the replica with which this node has started.
-pub(crate) fn replica_at_start(cluster: &Cluster) -> Option<ReplicaView> {
-    let published = cluster.facts().borrow().get(cluster.me().node, AT_START).cloned();
-    facts::decode_replicas(published?).ok()?.into_iter().next()
 }
 
 /// Returns the other live nodes that have a replica of this lineage, or have not reported their replicas yet.

@@ -254,16 +254,6 @@ impl SharedSettings {
         self.adopt_shared(&shared, &Lineages::of(cluster), own).await;
     }
 
-    /// Returns whether this node has all settings that a live node shares, or newer ones.
-    pub(crate) fn has_settings_of(&self, node: NodeId) -> bool {
-        let Some(cluster) = &self.cluster else { return false };
-        let is_live = cluster.members().borrow().live_peers().any(|member| member.run.node == node);
-        let shared = cluster.facts().borrow().get(node, self.name).cloned().filter(|_| is_live);
-        let now = now_millis();
-        let has = |(key, entry): (&String, &Entry)| has_ended(entry, now) || self.get(key).version >= entry.version;
-        shared.and_then(|bytes| decode(&bytes)).is_some_and(|settings| settings.entries.iter().all(has))
-    }
-
     fn shared_by_others(&self, facts: &Facts) -> Vec<(NodeId, Bytes)> {
         let others = facts.iter().filter(|node| node.run().node != self.me);
         others.filter_map(|node| Some((node.run().node, node.get(self.name)?.clone()))).collect()

@@ -127,13 +127,6 @@ impl SharedUsers {
         self.users.subscribe()
     }
 
-    /// Returns whether this node has the same users in a part as a live node.
-    pub(crate) fn has_part_of(&self, node: NodeId, part: usize) -> bool {
-        let summary = self.cluster.as_ref().and_then(|cluster| summaries(cluster).remove(&node));
-        let digests = summary.and_then(|(_, summary)| summary.digests.or(summary.parts));
-        digests.is_some_and(|theirs| theirs.get(part) == self.users.borrow().digests().get(part))
-    }
-
     /// Drops all users from memory.
     pub(crate) fn forget(&self) {
         self.users.send_replace(Directory::default());

@@ -4,7 +4,6 @@
 //! and can be rolled back.
 
 use super::STORE;
-use super::damage::{DAMAGED, Damage, SettingsFile};
 use super::enabled::{ENABLED, disables};
 use super::released::{expiry_of, key_of, text_of};
 use crate::cluster::shared_settings::{self, Entries};
@@ -13,7 +12,6 @@ use crate::cluster::{AgreeError, SharedSettings, SharedUsers, Status, archive_fi
 use async_trait::async_trait;
 use base_cluster::Cluster;
 use base_kv::{Host, ReplicaId};
-use base_kv_api::balance::ReplicaView;
 use base_rpc::Mesh;
 use base_types::{NodeId, WallMs};
 use futures_util::future::{join, join_all, select_all};
@@ -56,7 +54,6 @@ impl Parts {
 pub(super) struct Gossiped {
     settings: [(Table, Arc<SharedSettings>); SETTINGS.len()],
     pub(super) users: Arc<SharedUsers>,
-    damage: Damage,
     view: Arc<View>,
     host: Arc<Host>,
     /// `None` on a node without a cluster.
@@ -66,18 +63,13 @@ pub(super) struct Gossiped {
 }
 
 impl Gossiped {
-    /// Reads the files, and shows their rows in the view. The files belong to the cluster of `replica`, if any.
-    pub(super) fn open(
-        parts @ Parts { store, host, mesh, status, data_dir }: &Parts,
-        replica: Option<&ReplicaView>,
-    ) -> Arc<Self> {
+    /// Reads the files, and shows their rows in the view.
+    pub(super) fn open(parts @ Parts { store, host, mesh, status, data_dir }: &Parts) -> Arc<Self> {
         let cluster = parts.cluster().cloned();
-        let damage = Damage::find(parts, replica);
         let open = |name, max| SharedSettings::open(name, max, data_dir, mesh.me().node, cluster.clone());
         let gossiped = Arc::new(Self {
             settings: SETTINGS.map(|(table, name, max)| (table, open(name, max))),
             users: SharedUsers::open(data_dir, Arc::clone(mesh), cluster.clone()),
-            damage,
             view: Arc::clone(store.view()),
             host: Arc::clone(host),
             status: status.clone(),
@@ -136,16 +128,6 @@ impl Gossiped {
         self.view.set_interim(&rows);
     }
 
-    /// Returns whether the view lacks the rows of a damaged file.
-    pub(super) fn lacks_rows(&self, parts: &Parts) -> bool {
-        let lacks_rows = self.damage.lacks_rows(parts, |file, node| match file {
-            SettingsFile::Settings(index) => self.settings.get(index).is_some_and(|(_, it)| it.has_settings_of(node)),
-            SettingsFile::Users(part) => self.users.has_part_of(node, part),
-        });
-        self.show_changes();
-        lacks_rows
-    }
-
     /// Returns a number that is the same on nodes that show the same rows. Nodes drop expired rows at different times,
     /// so these don't count.
     pub(super) fn digest(&self, now: WallMs) -> u64 {
@@ -172,14 +154,11 @@ impl Gossiped {
     /// Stops sharing the rows, and moves their files to the archive. Blocks.
     pub(super) fn archive(&self, parts: &Parts) -> io::Result<()> {
         let (cluster, data_dir) = (parts.cluster(), &parts.data_dir);
-        let has_damaged_users = shared_users::files(data_dir).any(|file| file.with_extension(DAMAGED).exists());
-        let has_users = !self.users.users().borrow().is_empty() || has_damaged_users;
+        let has_users = !self.users.users().borrow().is_empty();
         self.users.forget();
         let mut files = vec![(shared_users::KEY, data_dir.join(shared_users::FOLDER), has_users)];
         for ((_, name, _), (_, settings)) in SETTINGS.iter().zip(&self.settings) {
-            let file = shared_settings::file(name, data_dir);
-            files.push((name, file.with_extension(DAMAGED), true));
-            files.push((name, file, !settings.entries().borrow().is_empty()));
+            files.push((name, shared_settings::file(name, data_dir), !settings.entries().borrow().is_empty()));
         }
         cluster.iter().for_each(|cluster| files.iter().for_each(|(name, ..)| cluster.retract(name)));
         files.iter().filter(|(_, path, _)| path.exists()).try_for_each(|(_, path, has_rows)| match has_rows {

@@ -9,9 +9,8 @@
 //! A new cluster takes the same steps without any rows.
 
 use super::Metadata;
-use super::damage::Damage;
 use super::gossiped::{Gossiped, Parts};
-use crate::cluster::{awaited_nodes, peers_of_lineage, replica_at_start};
+use crate::cluster::{awaited_nodes, peers_of_lineage};
 use base_kv::Role;
 use base_types::{NodeId, WallMs};
 use management::Condition;
@@ -19,14 +18,13 @@ use management::model::{Alarm, EventKind};
 use management::words::{count, list};
 use metadata_store::{Interim, Key, Row, Scope, Table, Unavailable, View};
 use parking_lot::Mutex;
-use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
-/// Gossip key of a node's [`Report`].
+/// Gossip key of the digest of a node's frozen rows.
 const KEY: &str = "frozen-settings";
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Interval between two checks whether this node has joined a cluster without tables.
@@ -37,13 +35,6 @@ const ALARM_AFTER: Duration = Duration::from_secs(30);
 /// Maximum number of differing rows that an event names.
 const NAMED_MAX: usize = 20;
 const ROWS_PER_READ: usize = 1000;
-
-/// State of a node whose gossiped rows are frozen.
-#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct Report {
-    digest: u64,
-}
 
 pub(super) struct Migration {
     parts: Arc<Parts>,
@@ -56,8 +47,7 @@ pub(super) struct Migration {
 impl Migration {
     pub(super) fn open(parts: Parts) -> Self {
         let migration = Self { parts: Arc::new(parts), gossiped: Mutex::default(), waiting: Mutex::default() };
-        let replica = migration.parts.cluster().and_then(replica_at_start);
-        migration.set(Some(Gossiped::open(&migration.parts, replica.as_ref())));
+        migration.set(Some(Gossiped::open(&migration.parts)));
         migration
     }
 
@@ -105,7 +95,7 @@ impl Metadata {
             while !self.view().lacks_tables() {
                 sleep(IDLE_POLL_INTERVAL).await;
             }
-            self.migration.set(Some(Gossiped::open(&self.migration.parts, None)));
+            self.migration.set(Some(Gossiped::open(&self.migration.parts)));
         }
     }
 
@@ -113,7 +103,7 @@ impl Metadata {
     pub(super) async fn wait_for_gossiped(&self) {
         let Some(gossiped) = self.migration.gossiped() else { return };
         let imported = async {
-            while self.view().head().is_none() && !self.check_damage(&gossiped) {
+            while self.view().head().is_none() {
                 sleep(POLL_INTERVAL / 10).await;
             }
         };
@@ -128,19 +118,16 @@ impl Metadata {
     async fn bring_about_import(&self, gossiped: &Gossiped) {
         let mut reported = None;
         while self.view().head().is_none() {
-            let is_lost = self.check_damage(gossiped);
             if gossiped.is_frozen() {
                 if reported.is_none() {
                     self.store.settle().await;
                 }
                 gossiped.show_changes();
                 let digest = gossiped.digest(self.node.calendar.wall());
-                let report = Report { digest };
-                if reported.replace(report) != Some(report) {
-                    self.publish_report(report);
+                if reported.replace(digest) != Some(digest) {
+                    self.report_digest(digest);
                 }
-                let mut obstacle =
-                    if is_lost { Some("a file is damaged".to_owned()) } else { self.obstacle(gossiped, digest) };
+                let mut obstacle = self.obstacle(gossiped, digest);
                 if obstacle.is_none() && self.range.stats().is_some_and(|replica| replica.role == Role::Leader) {
                     match self.store.import().await {
                         Ok(()) => return,
@@ -168,12 +155,8 @@ impl Metadata {
     /// Returns the reason why the rows with this digest can't be imported yet.
     fn obstacle(&self, gossiped: &Gossiped, digest: u64) -> Option<String> {
         let status = &self.membership.as_ref()?.status;
-        let damaged: Vec<_> = Damage::nodes(&self.migration.parts).into_iter().map(|it| status.name_of(it)).collect();
-        if !damaged.is_empty() {
-            return Some(format!("a file is damaged on {}", list(&damaged)));
-        }
         let reports = self.reports();
-        let others = reports.iter().filter(|(_, report)| report.is_none_or(|it| it.digest != digest));
+        let others = reports.iter().filter(|(_, report)| *report != Some(digest));
         let names: Vec<String> = others.map(|(node, _)| status.name_of(*node)).collect();
         if !names.is_empty() {
             return Some(format!("this node has other users or settings than {}", list(&names)));
@@ -182,15 +165,8 @@ impl Metadata {
         (!has_majority).then(|| "this node gets no gossip from a majority of the route store's voters".to_owned())
     }
 
-    /// Refuses clients, and returns true, while this node lacks the rows of a [damaged](super::damage) file.
-    fn check_damage(&self, gossiped: &Gossiped) -> bool {
-        let is_lost = gossiped.lacks_rows(&self.migration.parts);
-        self.node.conditions.set(Condition::AccessDamaged, is_lost);
-        is_lost
-    }
-
-    /// Returns the reports of the other live nodes of this cluster.
-    fn reports(&self) -> Vec<(NodeId, Option<Report>)> {
+    /// Returns the digests that the other live nodes of this cluster report.
+    fn reports(&self) -> Vec<(NodeId, Option<u64>)> {
         let Some(cluster) = self.migration.parts.cluster() else { return Vec::new() };
         let facts = cluster.facts().borrow().clone();
         let report = |node| serde_json::from_slice(facts.get(node, KEY)?).ok();
@@ -198,9 +174,9 @@ impl Metadata {
         peers.into_iter().map(|node| (node, report(node))).collect()
     }
 
-    fn publish_report(&self, report: Report) {
+    fn report_digest(&self, digest: u64) {
         let Some(cluster) = self.migration.parts.cluster() else { return };
-        if let Err(error) = cluster.publish(KEY, serde_json::to_vec(&report).unwrap_or_default()) {
+        if let Err(error) = cluster.publish(KEY, digest.to_string()) {
             warn!(%error, "this node can't report its users and settings by gossip; restart this node");
         }
     }
@@ -208,9 +184,7 @@ impl Metadata {
     /// Archives the files, after the tables were imported.
     async fn retire(&self, gossiped: Arc<Gossiped>) {
         self.migration.set(None);
-        self.node.conditions.set(Condition::AccessDamaged, false);
         self.migration.parts.cluster().iter().for_each(|cluster| cluster.retract(KEY));
-        Damage::retract(&self.migration.parts);
         // From now on, the view won't fall back to the interim rows.
         self.refresh();
         let (parts, node) = (Arc::clone(&self.migration.parts), Arc::clone(&self.node));

@@ -15,21 +15,10 @@ use std::time::Duration;
 use tokio::time::timeout;
 
 /// Conditions that must keep this node from acknowledging a message. The others must not.
-const BLOCK_MESSAGES: [Condition; 6] = [
-    Condition::AccessUnknown,
-    Condition::AccessDamaged,
-    Condition::Starting,
-    Condition::Restoring,
-    Condition::Promoting,
-    Condition::NoLease,
-];
-const BLOCK_WILLS: [Condition; 5] = [
-    Condition::AccessUnknown,
-    Condition::AccessDamaged,
-    Condition::Restoring,
-    Condition::Promoting,
-    Condition::NoLease,
-];
+const BLOCK_MESSAGES: [Condition; 5] =
+    [Condition::AccessUnknown, Condition::Starting, Condition::Restoring, Condition::Promoting, Condition::NoLease];
+const BLOCK_WILLS: [Condition; 4] =
+    [Condition::AccessUnknown, Condition::Restoring, Condition::Promoting, Condition::NoLease];
 
 fn set(node: &Node, condition: Condition, holds: bool) {
     match (condition, holds) {
@@ -137,7 +126,6 @@ async fn each_condition_gives_its_answer_to_connect() {
         });
         let expected = match condition {
             Condition::Starting | Condition::StartingWithoutQuorum | Condition::AccessUnknown => None,
-            Condition::AccessDamaged => Some(ServerUnavailable),
             Condition::Drained | Condition::Standby => Some(UseAnotherServer),
             Condition::Restoring | Condition::Promoting | Condition::NoLease => Some(ServerUnavailable),
             _ => Some(Success),

@@ -161,11 +161,6 @@ impl Backups {
         let turn = Arc::clone(&self.turn).try_lock_owned();
         let turn = turn.map_err(|_| AskError::conflict("this node is making another backup already"))?;
         let without_quorum = options.without_quorum.unwrap_or(false);
-        if self.node.conditions.has(Condition::AccessDamaged) && !without_quorum {
-            let why = "a backup would be incomplete, because a file with users or bans is damaged; see `hermod status`, \
-                       or add `--without-quorum` to back up the rest";
-            return Err(AskError::conflict(why));
-        }
         let source = Source {
             node: Arc::clone(&self.node),
             host: Arc::clone(&self.host),

@@ -177,7 +177,6 @@ impl Bridges {
         definitions.get(orphans::name(session)).is_none_or(|bridge| bridge.session != *session)
             // A restore adds the bridges after their sessions, and an unreadable table may have the bridge.
             && !conditions.has(Condition::Restoring)
-            && !conditions.has(Condition::AccessDamaged)
             && !conditions.has(Condition::AccessUnknown)
             && inbox.leads_session(session)
             && inbox.view(session, 0, 0).is_ok_and(|view| view.is_some())

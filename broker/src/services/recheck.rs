@@ -9,8 +9,8 @@ use base_rpc::Mesh;
 use base_types::{NodeId, TenantId};
 use futures_util::future::{join, join_all};
 use hermod_data_path::delivery::node::Node;
+use management::AskError;
 use management::ask::{self, StoredToken};
-use management::{AskError, Condition};
 use metadata_store::{Author, ChangeError, Key, Store, Table, Version, View};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -64,20 +64,9 @@ pub(super) async fn learn_removal<F: Future<Output = bool>>(
     is_gone
 }
 
-/// Fails for a stored token while this node can't tell whether it was removed, or its tenant is disabled (P8).
-pub(crate) fn settings(node: &Node, caller: &Caller) -> Result<(), AskError> {
-    if caller.token_version.is_some() && node.conditions.has(Condition::AccessDamaged) {
-        return Err(AskError::Failed(
-            "a file with settings is damaged on this node; use another node, or this node's own API token".to_owned(),
-        ));
-    }
-    Ok(())
-}
-
 /// Fails for the token of a tenant unless the recoveries stand that this node had `recovered` before it confirmed the
 /// token. The tenant's name may have another bearer in the history of a recovery that is being undone (P13).
 pub(crate) async fn history(node: &Node, caller: &Caller, recovered: &[RangeId]) -> Result<(), AskError> {
-    settings(node, caller)?;
     if caller.is_confined && !node.recoveries_stand(recovered).await {
         return Err(AskError::Failed("a recovery is replacing this node's data; try again".to_owned()));
     }

@@ -39,6 +39,9 @@ pub struct Queue {
 }
 
 impl Queue {
+    /// Name of the file with this node's queue, in the data directory.
+    pub const FILE: &str = "pending-changes";
+
     /// Returns the changes, oldest first.
     #[must_use]
     pub fn changes(&self) -> &[Pending] {

@@ -145,7 +145,7 @@ pub struct Store {
 impl Store {
     /// Opens the tables in `range`, and reads the pending changes from `data_dir`. Call [`View::refresh`] next.
     pub fn open(range: Arc<dyn RangeClient>, feed: Feed, me: NodeId, clock: Arc<dyn Clock>, data_dir: &Path) -> Self {
-        let queue_file = data_dir.join(queue::FILE);
+        let queue_file = data_dir.join(Queue::FILE);
         let store = Self {
             view: Arc::new(View::new(Arc::clone(&range), feed)),
             range,

@@ -373,7 +373,7 @@ mod tests {
         let id = ClientKey { tenant: TenantId::default(), client: ClientId::new("meter-7").unwrap() };
         let view = node.inbox.view(&id, 0, 0).unwrap().unwrap();
         let version = view.summary.version;
-        node.conditions.set(Condition::AccessDamaged, true);
+        node.conditions.set(Condition::AccessUnknown, true);
         node.access.set_cluster_rules(ClusterRules::Unreadable);
         drop(device);
         until("the will is due", || node.inbox.has_due_will(&id, version)).await;

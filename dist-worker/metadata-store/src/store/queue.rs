@@ -12,9 +12,6 @@ use std::sync::atomic::Ordering;
 use tokio::sync::watch;
 use tracing::warn;
 
-/// Name of the file with the queue, in the data directory.
-pub(super) const FILE: &str = "pending-changes";
-
 /// A pending change that will never be committed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Discarded {

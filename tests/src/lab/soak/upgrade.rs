@@ -9,9 +9,9 @@ use super::site::{Site, TIMEOUT};
 use super::steps::StepList;
 use super::streams::until_replicated;
 use super::tenants::request;
-use crate::Client;
 use crate::lab::findings::Breach;
 use crate::wire::{Connect, Level};
+use crate::{Client, wait_until};
 use serde_json::Value;
 use std::path::Path;
 use std::sync::mpsc::{self, RecvTimeoutError};
@@ -87,7 +87,7 @@ fn play_midway(site: &mut Site<'_>, upgraded: usize, last: usize, programs: [&Pa
     match site.setup.get("midway") {
         "used-node" => join_used_node(site, format)?,
         "no-config" => start_without_cluster(site, upgraded)?,
-        "damaged-bans" => damage_bans(site, upgraded, last, programs)?,
+        "damaged-bans" => damage_bans(site, last, programs)?,
         "evicted-majority" => return evict_majority(site, upgraded, format),
         _ => undo_recovery(site, upgraded, format)?,
     }
@@ -179,9 +179,9 @@ fn start_without_cluster(site: &mut Site<'_>, node: usize) -> io::Result<()> {
     site.until_ready()
 }
 
-/// Stops all nodes, and starts all but one with the new release and a damaged file of bans. They must admit no banned
-/// client, although they have a quorum and each other.
-fn damage_bans(site: &mut Site<'_>, upgraded: usize, intact: usize, [old, new]: [&Path; 2]) -> io::Result<()> {
+/// Stops all nodes, and starts all but one with the new release and a damaged file of bans. They must refuse to start
+/// until they have a copy of the intact file.
+fn damage_bans(site: &mut Site<'_>, intact: usize, [old, new]: [&Path; 2]) -> io::Result<()> {
     const BANNED: &str = "banned-in-damaged-file";
     site.insist(&["ban", "add", "client", BANNED])?;
     access::record_ban(site, BANNED, Some(true));
@@ -190,15 +190,12 @@ fn damage_bans(site: &mut Site<'_>, upgraded: usize, intact: usize, [old, new]: 
     let damaged: Vec<_> = site.members.iter().copied().filter(|node| *node != intact).collect();
     site.cluster.change_program(new.to_owned());
     for &node in &damaged {
-        fs::write(site.cluster.data(node).join("bans.json"), "{")?;
+        let [file, copy] = [node, intact].map(|node| site.cluster.data(node).join("bans.json"));
+        fs::write(&file, "{")?;
         site.launch(node)?;
-    }
-    site.pass(NOTICED)?;
-    let mqtt = site.cluster.mqtt(upgraded);
-    let code = site.retry(move |_, _| Client::refused(mqtt, &Connect::clean(Level::V5, BANNED)))?;
-    site.note(format!("  host {} answers a banned client with code {code:#x}", upgraded + 1));
-    if code == 0 {
-        site.load.report(Breach::Access, "a node with damaged bans admits a banned client".to_owned());
+        wait_until("a node with damaged bans refuses to start", TIMEOUT, || Ok(site.cluster.left(node)?.is_some()))?;
+        fs::copy(copy, file)?;
+        site.launch(node)?;
     }
     site.cluster.change_program(old.to_owned());
     site.launch(intact)?;
