@@ -30,8 +30,6 @@ const HIDDEN_FORMAT: u64 = 2;
 const BYTES_MAX: usize = 900 << 10;
 /// Time within which the other nodes have to confirm a changed setting.
 const CONFIRMED_WITHIN: Duration = Duration::from_secs(5);
-/// Time for which nodes keep a setting that has expired.
-const EXPIRED_KEPT: Duration = Duration::from_secs(7 * 24 * 3600);
 /// Maximum size of all removed and expired settings, in bytes. The oldest ones are deleted beyond it. As long as the
 /// other nodes have the record of a removed setting, a node that was away can't bring the setting back.
 const ENDED_BYTES: usize = 200 << 10;
@@ -41,7 +39,7 @@ const RECORD_BYTES: usize = 80;
 /// Value of a setting, or the record that the setting was removed.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Entry {
-    /// Null if the setting was removed. An object with the field `untilMillis` is deleted 7 days after that time.
+    /// Null if the setting was removed. An object with the field `untilMillis` expires at that time.
     pub(crate) value: Value,
     /// Time of the change in milliseconds since 1970, and the node where it was made. The later change wins.
     pub(crate) version: (u64, NodeId),
@@ -56,6 +54,9 @@ impl Default for Entry {
 
 /// Settings of one kind, such as all bans, by key.
 pub(crate) type Entries = BTreeMap<String, Entry>;
+
+/// Versions that settings or users must still have for a change to be made, by key. `None` if one must not exist.
+pub(crate) type Expected = BTreeMap<String, Option<(u64, NodeId)>>;
 
 /// Settings of one kind, as a file or a value in gossip has them.
 #[derive(Debug, Default, PartialEq)]
@@ -97,6 +98,9 @@ pub(crate) enum AgreeError {
     /// Another change of the same setting came at the same time and won.
     #[error("another operator changed the same setting at the same time, and that change is in force")]
     Conflict,
+    /// The setting no longer has the [`Expected`] version, and was not changed.
+    #[error("the setting was not changed, because another operator has just changed it")]
+    Outdated,
     /// Some live nodes did not confirm the change in time. The text lists their addresses.
     #[error("these nodes have not confirmed the changed setting yet; they apply it when they are reachable again: {0}")]
     Unconfirmed(String),
@@ -142,20 +146,15 @@ pub(super) fn are_stored(name: &str, data_dir: &Path) -> bool {
     stored.is_some_and(|settings| settings.entries.values().any(|entry| !has_ended(entry, now)))
 }
 
-/// Returns whether a setting expired more than 7 days ago.
-fn is_obsolete(entry: &Entry, now: u64) -> bool {
-    let until = entry.value["untilMillis"].as_u64();
-    until.is_some_and(|until| until.saturating_add(EXPIRED_KEPT.as_secs() * 1000) < now)
-}
-
 /// Returns whether a setting was removed or has expired.
 fn has_ended(entry: &Entry, now: u64) -> bool {
     entry.value.is_null() || entry.value["untilMillis"].as_u64().is_some_and(|until| until <= now)
 }
 
-/// Deletes settings that expired long ago, and the oldest removed and expired ones beyond [`ENDED_BYTES`].
+/// Deletes the oldest removed and expired settings beyond [`ENDED_BYTES`].
 fn tidy(entries: &mut Entries, now: u64) {
-    entries.retain(|_, entry| !is_obsolete(entry, now));
+    // This node's clock may be far ahead.
+    let now = entries.values().map(|entry| entry.version.0).max().unwrap_or(0).min(now);
     let size_of = |value: &Value| if value.is_null() { 0 } else { value.to_string().len() };
     let ended = entries.iter().filter(|(_, entry)| has_ended(entry, now));
     let mut ended: Vec<_> =
@@ -299,15 +298,19 @@ impl SharedSettings {
     /// # Errors
     /// Fails if the change was not written on this node, or not confirmed by all live nodes.
     pub(crate) async fn set(&self, key: &str, value: Value) -> Result<(), AgreeError> {
-        self.set_all(vec![(key.to_owned(), value)]).await.map(drop)
+        self.set_all(vec![(key.to_owned(), value)], &Expected::new()).await.map(drop)
     }
 
     /// Changes several settings on all live nodes. The value null removes a setting. Returns the nodes that have
     /// confirmed the change.
     ///
     /// # Errors
-    /// Fails like [`Self::set`].
-    pub(crate) async fn set_all(&self, settings: Vec<(String, Value)>) -> Result<BTreeSet<NodeId>, AgreeError> {
+    /// Fails like [`Self::set`], or if a setting is not as `expected` on this node.
+    pub(crate) async fn set_all(
+        &self,
+        settings: Vec<(String, Value)>,
+        expected: &Expected,
+    ) -> Result<BTreeSet<NodeId>, AgreeError> {
         if settings.is_empty() {
             return Ok(BTreeSet::new());
         }
@@ -329,12 +332,20 @@ impl SharedSettings {
             return Err(AgreeError::TooLarge(why));
         }
         let versions: Vec<_> = new.iter().map(|(key, entry)| (key.clone(), entry.version)).collect();
-        self.change(|entries, _, now| merge(entries, new, now)).await?;
-        self.confirmed(&versions).await
+        let mut is_current = false;
+        let change = self.change(|entries, _, now| {
+            let version = |key| entries.get(key).filter(|entry| !entry.value.is_null()).map(|entry| entry.version);
+            is_current = expected.iter().all(|(key, expected)| version(key) == *expected);
+            if is_current {
+                merge(entries, new, now);
+            }
+        });
+        change.await?;
+        if is_current { self.confirmed(&versions).await } else { Err(AgreeError::Outdated) }
     }
 
-    /// Waits until all live nodes of this cluster have confirmed these versions of settings by gossip, or newer ones.
-    /// Returns these nodes.
+    /// Waits until all live nodes of this cluster have confirmed these versions of settings by gossip, and returns
+    /// these nodes. Fails if one of them has a newer version.
     async fn confirmed(&self, versions: &[(String, (u64, NodeId))]) -> Result<BTreeSet<NodeId>, AgreeError> {
         let Some(cluster) = &self.cluster else { return Ok(BTreeSet::new()) };
         let mut facts = cluster.facts();
@@ -373,6 +384,7 @@ impl SharedSettings {
         let Ok(confirmed) = timeout(CONFIRMED_WITHIN, all).await else {
             return Err(AgreeError::Unconfirmed(survey(self.owner().await).1.join(", ")));
         };
+        self.catch_up().await;
         let is_in_force = |(key, version): &(String, _)| self.get(key).version == *version;
         if versions.iter().all(is_in_force) { Ok(confirmed) } else { Err(AgreeError::Conflict) }
     }
@@ -503,7 +515,7 @@ mod tests {
         let settings = alone(folder.path());
         meet(&settings, [7, 7], "shared", json!(1), 5).await;
         let theirs = decode(&std::fs::read(file("bans", folder.path())).unwrap()).unwrap();
-        settings.set_all(vec![("shared".into(), json!(2)), ("own".into(), json!(3))]).await.unwrap();
+        settings.set_all(vec![("shared".into(), json!(2)), ("own".into(), json!(3))], &Expected::new()).await.unwrap();
         settings.adopt(vec![(NodeId(1), theirs)], &Lineages::with_replica(7), Own::Discarded).await.unwrap();
         let again = alone(folder.path());
         assert_eq!((again.get("shared").value, again.get("own").value), (json!(1), Value::Null));
@@ -592,11 +604,25 @@ mod tests {
         assert!(!are_stored("bans", folder.path()));
     }
 
+    #[test]
+    fn a_clock_that_is_far_ahead_deletes_no_setting() {
+        let ban = Entry { value: json!({ "untilMillis": HOUR }), version: (1, NodeId(1)) };
+        let mut entries: Entries = (0..4000).map(|number| (number.to_string(), ban.clone())).collect();
+        tidy(&mut entries, 1000 * HOUR);
+        assert_eq!(entries.len(), 4000);
+        merge(&mut entries, [("later".into(), Entry { version: (HOUR, NodeId(1)), ..ban })], 1000 * HOUR);
+        assert!(entries.len() <= ENDED_BYTES / RECORD_BYTES);
+    }
+
     #[tokio::test]
-    async fn an_entry_is_deleted_long_after_its_end() {
+    async fn an_edit_does_not_undo_a_removal_that_it_has_not_seen() {
         let folder = tempfile::tempdir().unwrap();
         let settings = alone(folder.path());
-        meet(&settings, [7, 7], "old", json!({ "untilMillis": 1000 }), 500).await;
-        assert!(settings.entries().borrow().is_empty());
+        meet(&settings, [7, 7], "a", json!(1), 5).await;
+        let seen = Expected::from([("a".into(), Some(settings.get("a").version))]);
+        meet(&settings, [7, 7], "a", Value::Null, 6).await;
+        assert!(matches!(settings.set_all(vec![("a".into(), json!(2))], &seen).await, Err(AgreeError::Outdated)));
+        assert_eq!(settings.get("a").value, Value::Null);
+        settings.set_all(vec![("a".into(), json!(2))], &Expected::from([("a".into(), None)])).await.unwrap();
     }
 }

@@ -10,7 +10,7 @@
 mod directory;
 
 use super::lineage::{Lineages, Owner, Peer, Stamp};
-use super::shared_settings::{AgreeError, now_millis};
+use super::shared_settings::{AgreeError, Expected, now_millis};
 use base_cluster::{Cluster, Joined, MemberState};
 use base_rpc::{CallError, Handler, Lane, Mesh, Reply, Service};
 use base_types::{NodeId, NodeRun};
@@ -201,6 +201,10 @@ impl SharedUsers {
         if *self.is_current.borrow() {
             return None;
         }
+        self.digests_of(node).await
+    }
+
+    async fn digests_of(&self, node: NodeId) -> Option<Vec<u64>> {
         serde_json::from_slice(&self.call(node, &Request::Digests).await.ok()?).ok()
     }
 
@@ -232,9 +236,19 @@ impl SharedUsers {
     /// Changes users on all live nodes. The value null removes a user. Returns the other nodes that have confirmed it.
     ///
     /// # Errors
-    /// Fails if the change was not written on this node, or not confirmed by all live nodes.
-    pub(crate) async fn change(&self, users: &[(String, Value)]) -> Result<BTreeSet<NodeId>, AgreeError> {
+    /// Fails if a user is not as `expected` on this node, or the change was not written here, or not confirmed by all
+    /// live nodes.
+    pub(crate) async fn change(
+        &self,
+        users: &[(String, Value)],
+        expected: &Expected,
+    ) -> Result<BTreeSet<NodeId>, AgreeError> {
+        let mut owner = self.owner.lock().await;
         let before = self.users.borrow().clone();
+        let version = |name| before.version_in_force(name).map(|(at, node)| (at, NodeId(node)));
+        if users.iter().any(|(name, _)| expected.get(name).is_some_and(|expected| version(name) != *expected)) {
+            return Err(AgreeError::Outdated);
+        }
         let change = |(name, account): &(String, Value)| {
             let at = now_millis().max(before.version(name).map_or(0, |(at, _)| at + 1));
             UserChange {
@@ -252,7 +266,8 @@ impl SharedUsers {
                 BYTES_MAX >> 20
             )));
         }
-        let written = self.apply(changes.clone()).await;
+        let written = self.merge(&mut owner, changes.clone()).await;
+        drop(owner);
         let confirmed = self.tell_others(&changes).await?;
         written.map_err(|error| AgreeError::Write { path: self.folder.clone(), error })?;
         let is_mine =
@@ -277,14 +292,14 @@ impl SharedUsers {
                     _ => late.push(format!("{} (starts, or runs an earlier release)", member.addr)),
                 }
             }
-            let told = missing.into_iter().map(async |member| (member, self.call(member.run.node, &request).await));
+            let told = missing.into_iter().map(async |member| (member, self.tell(member.run.node, &request).await));
             for (member, answer) in join_all(told).await {
                 match answer {
-                    Ok(_) => _ = confirmed.insert(member.run.node),
+                    Ok(true) => _ = confirmed.insert(member.run.node),
                     Err(CallError::Refused { .. }) => {
                         late.push(format!("{} (starts, or runs an earlier release)", member.addr));
                     }
-                    Err(_) => late.push(member.addr.to_string()),
+                    Ok(false) | Err(_) => late.push(member.addr.to_string()),
                 }
             }
             if late.is_empty() {
@@ -295,6 +310,14 @@ impl SharedUsers {
             }
             sleep(EVERY).await;
         }
+    }
+
+    /// Sends a change to a node, and returns whether this node has all of its users afterwards. That node ignores the
+    /// change silently if it has a newer one.
+    async fn tell(&self, node: NodeId, change: &Request) -> Result<bool, CallError> {
+        self.call(node, change).await?;
+        let Some(digests) = self.digests_of(node).await else { return Ok(false) };
+        Ok(self.fetch(node, &digests).await)
     }
 
     async fn call(&self, node: NodeId, request: &Request) -> Result<Bytes, CallError> {
@@ -477,8 +500,8 @@ mod tests {
         let run = |node| NodeRun { node: NodeId(node), incarnation: Incarnation(1) };
         let meshes = [1, 2].map(|node| Arc::new(links.enter(run(node))) as Arc<dyn Mesh>);
         let here = open(folders[0].path(), Arc::clone(&meshes[0]));
-        here.change(&[("ann".into(), account()), ("bob".into(), account())]).await.unwrap();
-        here.change(&[("ann".into(), Value::Null)]).await.unwrap();
+        here.change(&[("ann".into(), account()), ("bob".into(), account())], &Expected::new()).await.unwrap();
+        here.change(&[("ann".into(), Value::Null)], &Expected::new()).await.unwrap();
         let again = open(folders[0].path(), Arc::clone(&meshes[0]));
         assert_eq!((again.names(), again.digests()), (vec!["bob".to_owned()], here.digests()));
 
@@ -491,12 +514,26 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn an_edit_does_not_undo_a_removal_that_it_has_not_seen() {
+        let (links, folder) = (MemHub::default(), tempfile::tempdir().unwrap());
+        let run = NodeRun { node: NodeId(1), incarnation: Incarnation(1) };
+        let users = open(folder.path(), Arc::new(links.enter(run)));
+        let ann = |at, account| vec![UserChange { name: "ann".into(), version: (at, 2), account }];
+        let (edit, seen) = ([("ann".into(), account())], Expected::from([("ann".into(), Some((5, NodeId(2))))]));
+        users.apply(ann(5, Some(account()))).await.unwrap();
+        users.apply(ann(6, None)).await.unwrap();
+        assert!(matches!(users.change(&edit, &seen).await, Err(AgreeError::Outdated)));
+        assert!(users.names().is_empty());
+        users.change(&edit, &Expected::from([("ann".into(), None)])).await.unwrap();
+    }
+
+    #[tokio::test]
     async fn a_node_archives_its_users_when_its_lineage_changes() {
         let (links, folder) = (MemHub::default(), tempfile::tempdir().unwrap());
         let run = NodeRun { node: NodeId(1), incarnation: Incarnation(1) };
         let mesh: Arc<dyn Mesh> = Arc::new(links.enter(run));
         let users = open(folder.path(), Arc::clone(&mesh));
-        users.change(&[("ann".into(), account())]).await.unwrap();
+        users.change(&[("ann".into(), account())], &Expected::new()).await.unwrap();
         assert!(!users.follow(&Lineages::with_replica(7), &[]).await);
         assert!(users.names() == ["ann"] && are_stored(folder.path()));
         assert!(users.follow(&Lineages::with_replica(8), &[]).await);

@@ -6,7 +6,7 @@
 use super::STORE;
 use super::enabled::{ENABLED, disables};
 use super::released::{expiry_of, key_of, text_of};
-use crate::cluster::shared_settings::{self, Entries};
+use crate::cluster::shared_settings::{self, Entries, Expected};
 use crate::cluster::shared_users::{self, Directory, UserChange};
 use crate::cluster::{AgreeError, SharedSettings, SharedUsers, Status, archive_file};
 use async_trait::async_trait;
@@ -16,7 +16,9 @@ use base_rpc::Mesh;
 use base_types::{NodeId, WallMs};
 use futures_util::future::{join, join_all, select_all};
 use management::words::list;
-use metadata_store::{Confirmers, Interim, InterimError, Key, LOG_FORMAT, Row, Store, Table, Version, View};
+use metadata_store::{
+    Confirmers, Interim, InterimError, InterimWrite, Key, LOG_FORMAT, Row, Store, Table, Version, View,
+};
 use parking_lot::Mutex;
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
@@ -197,29 +199,33 @@ impl Gossiped {
     }
 
     /// Returns, for each part of the change, the nodes that have confirmed it.
-    async fn write_all(&self, rows: &[(Key, Option<String>)]) -> Result<Vec<BTreeSet<NodeId>>, AgreeError> {
-        let of = |table: Table| -> Vec<(String, Value)> {
-            let json = |value: &Option<String>| value.as_ref().and_then(|it| serde_json::from_str(it).ok());
-            let rows = rows.iter().filter(|(key, _)| key.table == table);
-            rows.map(|(key, value)| (text_of(key), json(value).unwrap_or_default())).collect()
+    async fn write_all(&self, rows: &[InterimWrite]) -> Result<Vec<BTreeSet<NodeId>>, AgreeError> {
+        let of = |table: Table| -> (Vec<(String, Value)>, Expected) {
+            let split = |InterimWrite { key, replaces, value }: &InterimWrite| {
+                let value = value.as_ref().and_then(|it| serde_json::from_str(it).ok()).unwrap_or_default();
+                ((text_of(key), value), (text_of(key), replaces.map(|it| (it.number, it.node))))
+            };
+            rows.iter().filter(|row| row.key.table == table).map(split).unzip()
         };
         let (mut confirmed, mut failure) = (Vec::new(), None);
-        // A part that is in force but not confirmed must not keep the others from being written.
         let mut record = |written: Result<BTreeSet<NodeId>, AgreeError>| match written {
+            // A part that is in force but not confirmed must not keep the others from being written.
             Err(error @ (AgreeError::Unconfirmed(_) | AgreeError::Write { .. })) => {
                 failure = Some(error);
                 Ok(())
             }
+            Err(AgreeError::Outdated) if failure.is_some() || !confirmed.is_empty() => Err(AgreeError::Conflict),
             written => written.map(|nodes| confirmed.push(nodes)),
         };
         for (table, settings) in &self.settings {
-            let changed = of(*table);
+            let (changed, expected) = of(*table);
             if !changed.is_empty() {
-                record(settings.set_all(changed).await)?;
+                record(settings.set_all(changed, &expected).await)?;
             }
         }
-        for some in of(Table::Users).chunks(USERS_PER_CALL) {
-            record(self.users.change(some).await)?;
+        let (users, expected) = of(Table::Users);
+        for some in users.chunks(USERS_PER_CALL) {
+            record(self.users.change(some, &expected).await)?;
         }
         failure.map_or(Ok(confirmed), Err)
     }
@@ -231,20 +237,21 @@ impl Interim for Gossiped {
         self.host.log_format().writes() >= LOG_FORMAT
     }
 
-    fn can_confirm(&self, rows: &[(Key, Option<String>)], by: Confirmers) -> bool {
+    fn can_confirm(&self, rows: &[InterimWrite], by: Confirmers) -> bool {
         let is_live = |node| self.is_live(node);
         self.has_majority(is_live) && (!needs_all(rows, by) || self.members_without(is_live).is_empty())
     }
 
     /// Older releases don't record the deletions of tenants, so these are left out.
-    async fn write(&self, rows: Vec<(Key, Option<String>)>, by: Confirmers) -> Result<(), InterimError> {
-        if rows.iter().any(|(key, _)| key.table == Table::Acl) {
+    async fn write(&self, rows: Vec<InterimWrite>, by: Confirmers) -> Result<(), InterimError> {
+        if rows.iter().any(|row| row.key.table == Table::Acl) {
             let why = "a node of the cluster may run a release without ACL rules for the cluster; upgrade all nodes";
             return Err(InterimError::Refused(why.to_owned()));
         }
         let written = self.write_all(&rows).await;
         self.show_changes();
         let confirmed = written.map_err(|error| match error {
+            AgreeError::Outdated => InterimError::Outdated,
             AgreeError::TooLarge(_) | AgreeError::Conflict => InterimError::Refused(error.to_string()),
             AgreeError::Write { .. } | AgreeError::Unconfirmed(_) => InterimError::Incomplete(error.to_string()),
         })?;
@@ -265,8 +272,8 @@ impl Interim for Gossiped {
 }
 
 /// Returns whether all members have to confirm a write. The row that disables a tenant may be a mere addition.
-fn needs_all(rows: &[(Key, Option<String>)], by: Confirmers) -> bool {
-    let disables_tenant = |(key, value): &(Key, Option<String>)| {
+fn needs_all(rows: &[InterimWrite], by: Confirmers) -> bool {
+    let disables_tenant = |InterimWrite { key, value, .. }: &InterimWrite| {
         key.table == Table::Settings && key.name == ENABLED && value.as_deref().is_some_and(disables)
     };
     by == Confirmers::All || rows.iter().any(disables_tenant)

@@ -15,7 +15,7 @@ pub(crate) fn refused(why: impl ToString) -> AskError {
 pub(crate) fn not_agreed(error: AgreeError) -> AskError {
     let why = error.to_string();
     match error {
-        AgreeError::TooLarge(_) | AgreeError::Conflict => AskError::Refused(why),
+        AgreeError::TooLarge(_) | AgreeError::Conflict | AgreeError::Outdated => AskError::Refused(why),
         AgreeError::Write { .. } | AgreeError::Unconfirmed(_) => AskError::Failed(why),
     }
 }

@@ -6,6 +6,7 @@
 
 use super::editor::{Editor, refuse_if_deleted, refuse_if_past};
 use super::errors::refused;
+use crate::cluster::shared_settings::Expected;
 use crate::cluster::{AgreeError, SharedSettings};
 use base_types::{NodeId, TenantId, WallMs};
 use hermod_data_path::delivery::node::Node;
@@ -142,7 +143,7 @@ impl Tokens {
         let surplus = (by_tenant.values().map(Vec::len).sum::<usize>() + 1).saturating_sub(LOGINS_MAX);
         let oldest = |_| by_tenant.values_mut().max_by_key(|logins| logins.len())?.pop();
         let ended = (0..surplus).filter_map(oldest).map(|(_, id)| (id.clone(), Value::Null)).collect();
-        self.logins.set_all(ended).await.map(drop)
+        self.logins.set_all(ended, &Expected::new()).await.map(drop)
     }
 
     /// Returns the valid tokens of a tenant. For the default tenant, returns all tokens.

@@ -26,7 +26,7 @@ pub use coproc::MetadataCoproc;
 pub use draft::{Author, Draft};
 pub use pending::{Pending, Queue};
 pub use row::{Key, Row, Scope, Table, Usage, Version};
-pub use store::{ChangeError, Confirmers, Discarded, Interim, InterimError, Outcome, Store};
+pub use store::{ChangeError, Confirmers, Discarded, Interim, InterimError, InterimWrite, Outcome, Store};
 pub use tables::{Head, Tables};
 pub use touched::{Feed, Touched};
 pub use txn::Limit;

@@ -36,13 +36,24 @@ pub trait Interim: Send + Sync {
     fn is_frozen(&self) -> bool;
 
     /// Returns whether the nodes run that have to confirm a [write](Self::write).
-    fn can_confirm(&self, _rows: &[(Key, Option<String>)], _by: Confirmers) -> bool {
+    fn can_confirm(&self, _rows: &[InterimWrite], _by: Confirmers) -> bool {
         true
     }
 
-    /// Writes rows on all nodes, or deletes those without a value, and passes them to [`View::set_interim`].
-    /// Succeeds only if `by` have confirmed them, or are in reach if there are no rows.
-    async fn write(&self, rows: Vec<(Key, Option<String>)>, by: Confirmers) -> Result<(), InterimError>;
+    /// Writes rows on all nodes, and passes them to [`View::set_interim`]. Succeeds only if `by` have exactly these
+    /// rows, or are in reach if there are no rows.
+    async fn write(&self, rows: Vec<InterimWrite>, by: Confirmers) -> Result<(), InterimError>;
+}
+
+/// Change of one interim row.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct InterimWrite {
+    /// Key of the row.
+    pub key: Key,
+    /// Version that the row must still have on this node, or `None` if it must still be absent.
+    pub replaces: Option<Version>,
+    /// New value, or `None` to delete the row.
+    pub value: Option<String>,
 }
 
 /// Members of the range that must confirm a write of interim rows.
@@ -59,6 +70,8 @@ pub enum Confirmers {
 pub enum InterimError {
     /// Nothing was written.
     Refused(String),
+    /// Nothing was written, because a row has changed since it was read. The view has that change now.
+    Outdated,
     /// The rows are in force, but a live node or one of the [`Confirmers`] has not confirmed them.
     Incomplete(String),
 }
@@ -290,7 +303,7 @@ impl Store {
                 Route::Raft => Ok(Some(Outcome::Unchanged)),
                 // The change may repeat one that only this node has.
                 Route::Interim { interim, has_quorum: true } => {
-                    self.write_interim(turn, interim, &change, author, Outcome::Unchanged).await.map(Some)
+                    self.write_interim(turn, interim, &change, author, Outcome::Unchanged).await
                 }
                 _ if author.requires_commit => Err(ChangeError::NoQuorum),
                 _ => Ok(Some(Outcome::Unconfirmed("this node found nothing to change, but has no quorum".to_owned()))),
@@ -320,7 +333,7 @@ impl Store {
                 } else {
                     Outcome::Unconfirmed("this node has no quorum".to_owned())
                 };
-                return self.write_interim(turn, interim, &change, author, outcome).await.map(Some);
+                return self.write_interim(turn, interim, &change, author, outcome).await;
             }
         }
         let id = change.id();
@@ -328,7 +341,7 @@ impl Store {
     }
 
     /// Writes a change to the interim rows, and returns `if_confirmed` if the other nodes confirm them before the
-    /// import begins.
+    /// import begins. Returns `None` if the change has to be drafted again.
     async fn write_interim(
         &self,
         turn: &Turn,
@@ -336,9 +349,14 @@ impl Store {
         change: &Pending,
         author: &Author,
         if_confirmed: Outcome,
-    ) -> Result<Outcome, ChangeError> {
-        let (rows, only_adds) =
-            self.view.read_committed(|tables| Ok((change.txn.rows(tables)?, change.txn.only_adds(tables)?)))?;
+    ) -> Result<Option<Outcome>, ChangeError> {
+        let txn = &change.txn;
+        let (conflict, rows, only_adds) = self
+            .view
+            .read_committed(|tables| Ok((txn.conflict(tables)?, txn.rows(tables)?, txn.only_adds(tables)?)))?;
+        if conflict.is_some() && !rows.is_empty() {
+            return Ok(None);
+        }
         let by = if only_adds && !change.is_revocation { Confirmers::Majority } else { Confirmers::All };
         if author.requires_commit && !interim.can_confirm(&rows, by) {
             return Err(ChangeError::NoQuorum);
@@ -351,13 +369,18 @@ impl Store {
         });
         let why = match written.await.unwrap_or_else(|error| Err(InterimError::Incomplete(error.to_string()))) {
             Ok(()) if matches!(if_confirmed, Outcome::Unconfirmed(_)) || self.precedes_import().await => {
-                return Ok(if_confirmed);
+                return Ok(Some(if_confirmed));
             }
             Ok(()) => "this node can't confirm that the upgrade includes the change".to_owned(),
+            Err(InterimError::Outdated) => return Ok(None),
             Err(InterimError::Refused(why)) => return Err(ChangeError::InterimRefused(why)),
             Err(InterimError::Incomplete(why)) => why,
         };
-        if author.requires_commit { Err(ChangeError::InterimIncomplete(why)) } else { Ok(Outcome::Unconfirmed(why)) }
+        if author.requires_commit {
+            Err(ChangeError::InterimIncomplete(why))
+        } else {
+            Ok(Some(Outcome::Unconfirmed(why)))
+        }
     }
 
     /// Returns whether a quorum confirms that no import has begun. The import waits for the writes of live nodes, but

@@ -4,7 +4,7 @@
 
 use crate::row::Stage;
 use crate::tables::{self, Removals, Tables};
-use crate::{Key, Row, Scope, Table, Usage, Version};
+use crate::{InterimWrite, Key, Row, Scope, Table, Usage, Version};
 use base_kv_api::{KvError, KvRead, KvSpace, Overlay, Writes};
 use base_types::WallMs;
 use serde::{Deserialize, Serialize};
@@ -91,10 +91,8 @@ impl Write {
 impl Txn {
     /// Returns the writes that the transaction makes to `keys`, or the reason why it makes none.
     pub(crate) fn effect(&self, keys: &dyn KvRead, stage: Stage) -> Result<Result<Writes, Refusal>, KvError> {
-        for (key, expect) in &self.conditions {
-            if !expect.holds(Tables(keys), key)? {
-                return Ok(Err(Refusal::Conflict(key.clone())));
-            }
+        if let Some(key) = self.conflict(Tables(keys))? {
+            return Ok(Err(Refusal::Conflict(key.clone())));
         }
         let (mut space, overruled) = (Overlay::new(keys), self.overruled(Tables(keys))?);
         for write in &self.writes {
@@ -108,6 +106,16 @@ impl Txn {
             }
         }
         Ok(Ok(space.into_writes()))
+    }
+
+    /// Returns the first row whose condition does not hold.
+    pub(crate) fn conflict(&self, tables: Tables<'_>) -> Result<Option<&Key>, KvError> {
+        for (key, expect) in &self.conditions {
+            if !expect.holds(tables, key)? {
+                return Ok(Some(key));
+            }
+        }
+        Ok(None)
     }
 
     /// Returns the rows that have changed since they were [seen](Expect::Seen).
@@ -136,8 +144,8 @@ impl Txn {
         }
     }
 
-    /// Returns the new value of each row that the transaction writes, or `None` if it deletes the row.
-    pub(crate) fn rows(&self, tables: Tables<'_>) -> Result<Vec<(Key, Option<String>)>, KvError> {
+    /// Returns one write for each row that the transaction changes.
+    pub(crate) fn rows(&self, tables: Tables<'_>) -> Result<Vec<InterimWrite>, KvError> {
         let mut rows = BTreeMap::new();
         for write in &self.writes {
             match write {
@@ -149,7 +157,8 @@ impl Txn {
                 }
             }
         }
-        Ok(rows.into_iter().collect())
+        let write = |(key, value)| Ok(InterimWrite { replaces: tables.get(&key)?.map(|row| row.version), key, value });
+        rows.into_iter().map(write).collect()
     }
 
     /// Returns whether the transaction leaves all rows alone that are in force.

@@ -125,6 +125,11 @@ impl Directory {
         removed.into_iter().map(|(.., index)| index).collect()
     }
 
+    /// Returns the version of a user that exists.
+    pub(super) fn version_in_force(&self, name: &str) -> Option<(u64, u64)> {
+        self.parts[part_of(name)].entries.get(name).filter(|entry| entry.account.is_some()).map(|entry| entry.version)
+    }
+
     /// Returns the version of a user's last change, which may be the removal.
     pub(super) fn version(&self, name: &str) -> Option<(u64, u64)> {
         self.parts[part_of(name)].entries.get(name).map(|entry| entry.version)

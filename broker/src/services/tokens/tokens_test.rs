@@ -131,7 +131,7 @@ async fn a_person_can_log_in_although_there_are_too_many_logins() {
     let node = Fixture::new().await;
     let logins = SharedSettings::open("logins", 2 * LOGINS_MAX, node.directory.path(), NodeId(1), None);
     let login = |at: usize| (format!("{at:03}"), json!({ "proof": "", "untilMillis": u64::MAX }));
-    logins.set_all((0..LOGINS_MAX + 3).map(login).collect()).await.unwrap();
+    logins.set_all((0..LOGINS_MAX + 3).map(login).collect(), &Expected::new()).await.unwrap();
     let tokens = node.restart("own");
     let login = tokens.log_in(b"own").await.unwrap();
     assert!(tokens.find_login(&login).is_some());

@@ -451,9 +451,9 @@ impl Interim for Local {
         self.1.load(Ordering::Relaxed)
     }
 
-    async fn write(&self, rows: Vec<(Key, Option<String>)>, _: Confirmers) -> Result<(), InterimError> {
-        assert!(rows.is_sorted_by(|a, b| a.0 < b.0), "two writes of one row would get the same version");
-        self.0.set_interim(&rows.into_iter().map(|(key, value)| (key, value.as_deref().map(row))).collect::<Vec<_>>());
+    async fn write(&self, rows: Vec<InterimWrite>, _: Confirmers) -> Result<(), InterimError> {
+        assert!(rows.is_sorted_by(|a, b| a.key < b.key), "two writes of one row would get the same version");
+        self.0.set_interim(&rows.into_iter().map(|it| (it.key, it.value.as_deref().map(row))).collect::<Vec<_>>());
         Ok(())
     }
 }
@@ -488,7 +488,7 @@ impl Interim for Unheard {
         false
     }
 
-    async fn write(&self, _: Vec<(Key, Option<String>)>, _: Confirmers) -> Result<(), InterimError> {
+    async fn write(&self, _: Vec<InterimWrite>, _: Confirmers) -> Result<(), InterimError> {
         Err(InterimError::Incomplete("no majority".to_owned()))
     }
 }
@@ -502,6 +502,37 @@ async fn a_quorum_confirms_no_interim_change_even_if_there_is_nothing_to_write()
     assert_eq!(cluster.change(0, |_: &mut Draft<'_>| {}).await, unconfirmed);
 }
 
+/// Interim rows from which another node removes a row just before this node writes it.
+struct Removed(Arc<View>);
+
+#[async_trait]
+impl Interim for Removed {
+    fn is_frozen(&self) -> bool {
+        false
+    }
+
+    async fn write(&self, rows: Vec<InterimWrite>, _: Confirmers) -> Result<(), InterimError> {
+        let Some(edit) = rows.first() else { return Ok(()) };
+        assert_eq!(edit.replaces, Some(row("old").version));
+        self.0.set_interim(&[(edit.key.clone(), None)]);
+        Err(InterimError::Outdated)
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_interim_edit_that_a_removal_overtakes_is_drafted_again() {
+    let (cluster, ann) = (Cluster::unimported(), ann());
+    let view = cluster.stores[0].view();
+    view.set_interim(&[(ann.clone(), Some(row("old")))]);
+    cluster.stores[0].set_interim(Some(Arc::new(Removed(Arc::clone(view)))));
+    let edit = |draft: &mut Draft<'_>| {
+        if draft.get(&ann).is_some() {
+            draft.put(ann.clone(), "new".into(), None);
+        }
+    };
+    assert_eq!(cluster.change(0, edit).await, Outcome::Unchanged);
+}
+
 /// Interim rows whose node hangs during a write, between two meetings at the barrier.
 struct Overtaken(tokio::sync::Barrier);
 
@@ -511,7 +542,7 @@ impl Interim for Overtaken {
         false
     }
 
-    async fn write(&self, _: Vec<(Key, Option<String>)>, _: Confirmers) -> Result<(), InterimError> {
+    async fn write(&self, _: Vec<InterimWrite>, _: Confirmers) -> Result<(), InterimError> {
         self.0.wait().await;
         self.0.wait().await;
         Ok(())

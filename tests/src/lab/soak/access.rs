@@ -12,6 +12,7 @@ use crate::{Client, http};
 use serde_json::{Value, json};
 use std::net::SocketAddr;
 use std::ops::Range;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use std::{fs, io, thread};
 
@@ -277,6 +278,33 @@ pub(super) fn revoke_at(site: &mut Site<'_>, node: usize) -> io::Result<()> {
     record_ban(site, &name, is_banned.then_some(true));
     revoked.extend(site.access.0.last().cloned());
     revoked.iter().filter(|entry| entry.exists.is_some()).try_for_each(|entry| check_in_fault(site, entry))
+}
+
+/// Removes users at one node while another one keeps editing them. No edit may undo a committed removal.
+pub(super) fn remove_during_edits(site: &mut Site<'_>, removes: usize, edits: usize) -> io::Result<()> {
+    let (here, there, prefix) = (site.cluster.api(removes), site.cluster.api(edits), site.fresh_name());
+    for number in 0..100 {
+        let name = format!("{prefix}-edited-{number}");
+        let user = json!({"name": name, "password": PASSWORD, "isRandom": true});
+        let has_returned = site.beside_clients(TIMEOUT, move || {
+            let (path, is_done) = (format!("/api/v1/users/{name}"), AtomicBool::new(false));
+            let is_removed = request(here, "POST /api/v1/users", &user).is_ok()
+                && thread::scope(|scope| {
+                    scope.spawn(|| {
+                        while request(there, "PUT /api/v1/users", &user).is_ok() && !is_done.load(Ordering::Relaxed) {}
+                    });
+                    thread::sleep(Duration::from_millis(number % 20));
+                    let removal = request(here, &format!("DELETE {path}?requireCommit=true"), &Value::Null);
+                    is_done.store(true, Ordering::Relaxed);
+                    removal.is_ok()
+                });
+            is_removed && request(there, &format!("GET {path}"), &Value::Null).is_ok()
+        })?;
+        if has_returned {
+            site.load.report(Breach::Access, format!("an edit at host {} undoes the removal of a user", edits + 1));
+        }
+    }
+    site.turn()
 }
 
 /// Checks that no running node keeps contradicting a confirmed entry. An unclear response admits nobody, so it passes.

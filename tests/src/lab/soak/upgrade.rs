@@ -43,6 +43,9 @@ pub(super) fn play(site: &mut Site<'_>, old: &Path, new: &Path) -> io::Result<()
         if is_last && link == "stale-node" {
             revoke_beside_stale_node(site, &mut number, nodes[0], nodes[1])?;
         }
+        if is_last && link == "racing-edits" {
+            access::remove_during_edits(site, nodes[0], nodes[1])?;
+        }
         if is_last {
             // An upgraded node commits revocations only while all nodes run.
             change_access(site, &mut number)?;
