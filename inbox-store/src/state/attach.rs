@@ -18,12 +18,19 @@ use base_types::{
     TopicName, WallMs,
 };
 use bytes::Bytes;
-use inbox_api::{Attach, Attached, SessionVersion, WillFate};
+use inbox_api::{Attach, Attached, QueueLimits, SessionVersion, WillFate};
 use std::sync::Arc;
 
 /// Returns whether a connecting client may take over a session that belongs to `owner`.
 fn may_take(attach: &Attach, owner: &str) -> bool {
     attach.adopts.allows(&attach.owner, owner)
+}
+
+/// Returns the limits of a resumed session. A queue that exceeds the `new` ones keeps its own, because the next message
+/// would drop the backlog that the client has come to fetch.
+fn limits_on_resume(inbox: &Inbox, new: QueueLimits) -> QueueLimits {
+    let fits = inbox.queue.messages <= new.messages && inbox.queue.bytes <= new.bytes;
+    if fits || inbox.id.client.is_bridge() { new } else { inbox.record.limits.updated(new) }
 }
 
 /// Maximum number of queued messages that are removed together with an ended session. A longer queue is removed by
@@ -83,14 +90,17 @@ impl State {
         if is_stamped && let Some(inbox) = self.inboxes.get_mut(&version.incarnation) {
             inbox.note_rollback(recovered_at);
         }
-        let before = self.inboxes.get(&version.incarnation).map(|inbox| &inbox.record);
+        let resumed = self.inboxes.get(&version.incarnation);
+        let limits =
+            resumed.filter(|_| is_stamped).map_or(attach.limits, |inbox| limits_on_resume(inbox, attach.limits));
+        let before = resumed.map(|inbox| &inbox.record);
         let record = InboxRecord {
             version,
             token,
             owner: attach.owner.to_string().into(),
             rules: before.filter(|_| attach.expected.is_some()).map_or(attach.rules, |before| before.rules),
             expiry_secs: attach.expiry_secs,
-            limits: attach.limits,
+            limits,
             holder: Holder::Attached(attach.node),
             will_delay: attach.will.as_ref().map(|will| will.delay_secs),
             since: attach.since,

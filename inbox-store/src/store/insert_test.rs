@@ -254,6 +254,21 @@ async fn a_raised_limit_applies_to_an_existing_queue_and_a_lowered_one_drops_not
 }
 
 #[tokio::test]
+async fn a_lowered_limit_applies_once_the_client_connects_with_a_queue_that_fits() {
+    let (node, _) = Node::restricted(LIMITS_FORMAT);
+    let mut queued = Vec::new();
+    for (limit, inserts) in [(9, 5), (2, 1), (7, 3)] {
+        let limits = QueueLimits { messages: limit, ..LIMITS };
+        let version = node.attach(Attach { limits, ..attach("c", 100) }).await;
+        for _ in 0..inserts {
+            node.store.insert(insert(b"x", vec![to("c", version.incarnation)])).await.unwrap();
+        }
+        queued.push(node.store.stored_messages());
+    }
+    assert_eq!(queued, [5, 6, 7]);
+}
+
+#[tokio::test]
 async fn a_queue_keeps_its_limit_while_older_releases_run_or_if_it_belongs_to_a_bridge() {
     assert_eq!(queued_after_changes(LIMITS_FORMAT - 1, "c", [2, 5, 1]).await, [2, 2, 2]);
     let bridge = format!("{}cloud", base_types::ClientId::BRIDGE);
