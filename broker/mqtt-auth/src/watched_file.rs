@@ -3,6 +3,7 @@
 use crate::provider::ProviderError;
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
+use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -23,6 +24,8 @@ struct Seen {
     stamp: Option<Stamp>,
     /// The file when it was found to be empty. An editor may empty a file just before it writes to it.
     emptied: Option<Stamp>,
+    /// Whether the last attempt could not read the file. A change of its owner or mode does not show in the stamp.
+    was_unreadable: bool,
     digest: String,
 }
 
@@ -45,7 +48,7 @@ impl<T> WatchedFile<T> {
     ) -> Result<Self, ProviderError> {
         let stamp = Stamp::of(path);
         let (content, digest) = parse(path)?;
-        let seen = Mutex::new(Seen { stamp, emptied: None, digest });
+        let seen = Mutex::new(Seen { stamp, emptied: None, was_unreadable: false, digest });
         Ok(Self { path: path.to_owned(), parse, content: ArcSwap::from_pointee(content), seen })
     }
 
@@ -62,11 +65,12 @@ impl<T> WatchedFile<T> {
     ///
     /// # Errors
     /// Fails if the file can't be used. Its old content then stays in force, and further calls do not read the file
-    /// until it changes again.
+    /// until it changes again, or becomes readable.
     pub(crate) fn reload(&self, force: bool) -> Result<Option<Arc<T>>, ProviderError> {
         let now = Stamp::of(&self.path);
         let mut seen = self.seen.lock();
-        if !force && seen.stamp == now {
+        let is_unreadable = || File::open(&self.path).is_err();
+        if !force && seen.stamp == now && (!seen.was_unreadable || is_unreadable()) {
             return Ok(None);
         }
         if !force && now.is_some_and(|now| now.size == 0) && seen.emptied != now {
@@ -74,7 +78,7 @@ impl<T> WatchedFile<T> {
             return Ok(None);
         }
         // The stamp was taken before the file is read, so that the next call notices a change that happens in between.
-        (seen.stamp, seen.emptied) = (now, None);
+        (seen.stamp, seen.emptied, seen.was_unreadable) = (now, None, is_unreadable());
         let (content, digest) = (self.parse)(&self.path)?;
         seen.digest = digest;
         Ok(Some(self.content.swap(Arc::new(content))))
@@ -96,4 +100,31 @@ impl Stamp {
 pub(crate) fn digest(text: &str) -> String {
     let hash = ring::digest::digest(&ring::digest::SHA256, text.as_bytes());
     hash.as_ref().iter().take(8).map(|byte| format!("{byte:02x}")).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use rustix::thread::{Uid, set_thread_uid};
+    use std::os::unix::fs::PermissionsExt;
+
+    #[test]
+    fn a_file_that_could_not_be_opened_is_read_once_it_can() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let watched = WatchedFile::open(file.path(), |path| Ok((std::fs::read(path)?, String::new()))).unwrap();
+        std::fs::write(&file, "new").unwrap();
+        let set_mode = |mode| std::fs::set_permissions(&file, std::fs::Permissions::from_mode(mode)).unwrap();
+        set_mode(0o000);
+        std::thread::scope(|scope| {
+            scope.spawn(|| {
+                // Root may read any file. For other users, this fails and is not needed.
+                let _ = set_thread_uid(Uid::from_raw(65534));
+                assert!(watched.reload(false).is_err());
+                assert!(matches!(watched.reload(false), Ok(None)), "the error is reported once");
+            });
+        });
+        set_mode(0o600);
+        watched.reload(false).unwrap();
+        assert_eq!(*watched.content(), b"new");
+    }
 }
