@@ -288,6 +288,18 @@ fn a_node_that_checks_no_user_names_refuses_to_add_a_user() -> io::Result<()> {
     Ok(())
 }
 
+#[test]
+fn a_removal_warns_of_the_password_in_the_file_of_a_provider() -> io::Result<()> {
+    let file = tempfile::NamedTempFile::new()?;
+    let hash = mqtt_auth::hash_password(b"old", mqtt_auth::HashCost::minimal()).map_err(io::Error::other)?;
+    fs::write(&file, format!("ann:{hash}\n"))?;
+    let providers = format!("-Dauth.providers=[clusterUsers, {{users: {}}}]", file.path().display());
+    let node = Node::start(NodeSetup { arguments: vec![providers], ..NodeSetup::default() })?;
+    add_to(&node, "default", "ann")?;
+    assert!(run(&node, &["user", "remove", "ann"], &[])?.contains("is valid again"));
+    Ok(())
+}
+
 fn node_with_users() -> io::Result<Node> {
     Node::start(NodeSetup { arguments: vec![IN_USE.to_owned()], ..NodeSetup::default() })
 }

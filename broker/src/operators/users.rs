@@ -177,7 +177,9 @@ impl Nodes {
         let (in_file, mut users) = (self.users_in_file(tenant)?, Vec::new());
         for name in names {
             let row = self.user_row(tenant, &name)?;
-            let is_in_file = in_file.as_ref().is_some_and(|users| users.hash(&name).is_some());
+            // The node reloads its files only every few seconds.
+            let is_in_file = in_file.as_ref().is_some_and(|users| users.hash(&name).is_some())
+                || *tenant == TenantId::default() && self.node.access.is_in_file(&name);
             if row.is_some() || is_in_file {
                 users.push(User {
                     name,
