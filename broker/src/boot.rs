@@ -183,6 +183,10 @@ pub(crate) async fn start(
     let operators = http::serve(sockets.api, sockets.api_tls, parts, &stop, &stop_http);
     let (bridges, streams) = (operators.bridges(), operators.stream_service());
     let (loaded, cluster) = (loaded.clone(), joined.map(|membership| membership.cluster.clone()));
+    if let Some(gossip) = cluster.clone() {
+        let comparison = cluster::compare_rules(gossip, Arc::clone(&node), stop.clone());
+        base_task::service("rules of other nodes", &stop, comparison);
+    }
     let reloader = Reloader { inputs, loaded, access, cluster, certificates, node: Arc::clone(&node), operators, logs };
     base_task::service("changed files", &stop, reloader.run(hangup, stop.clone()));
     Ok(Running {

@@ -34,7 +34,7 @@ pub(crate) mod shared_users;
 mod status;
 mod successors;
 
-pub(crate) use access_files::publish as publish_access_files;
+pub(crate) use access_files::{compare_rules, publish as publish_access_files};
 pub(crate) use alarms::{TAKES_NO_CLIENTS, report as report_alarms, shared as shared_alarms, takes_no_clients};
 pub(crate) use balancer_changes::BalancerChange;
 pub(crate) use balancer_settings::BalancerChangeError;

@@ -1,7 +1,9 @@
-//! Tests of the ACL rules of the cluster.
+//! Tests of the ACL rules of the cluster, and of nodes with different ACL files.
 
-use hermod_tests::wire::{Connect, Level};
-use hermod_tests::{Client, Node};
+use hermod_tests::lab::{Cluster, ClusterSetup, Net};
+use hermod_tests::wire::{Connect, Level, Will};
+use hermod_tests::{Client, Node, wait_until};
+use std::time::Duration;
 use std::{fs, io};
 
 const RULES: &str = "rules:\n- {deny: connect, clients: thief}\n- {allow: all, topics: 'site/%c/#'}\n";
@@ -39,4 +41,38 @@ fn rules_of_the_cluster_apply_at_once_survive_a_restart_and_are_explained() -> i
     assert!(node.run(&["acl", "clear"])?.0);
     assert!(pump.publish("other", "x", 1, false)? < 0x80);
     Ok(())
+}
+
+#[test]
+fn the_acl_file_of_a_clients_own_node_decides() -> io::Result<()> {
+    const LIMIT: Duration = Duration::from_secs(120);
+    let (net, scratch) = (Net::loopback(3), tempfile::tempdir()?);
+    let mut cluster = Cluster::start(&net, ClusterSetup::of(3)?, scratch.path(), LIMIT)?;
+    let file = scratch.path().join("acl.yml");
+    fs::write(&file, "rules: [{allow: publish, topics: [jobs, state]}]")?;
+    cluster.kill(2)?;
+    cluster.change_arguments(vec![format!("-Dauth.aclFile={}", file.display())]);
+    cluster.launch(2)?;
+    wait_until("the node is ready, and knows that the rules differ", LIMIT, || {
+        Ok(cluster.unready(2).is_none() && cluster.run(2, &["status"])?.1.contains("different access rules"))
+    })?;
+
+    let mut worker = Client::connect(cluster.mqtt(0), &Connect::persistent(Level::V5, "worker"))?;
+    worker.subscribe("$share/workers/jobs", 1)?;
+    let will = Will { topic: "state", payload: "gone", delay: 0 };
+    let mut device =
+        Client::connect(cluster.mqtt(2), &Connect { will: Some(will), ..Connect::clean(Level::V5, "device") })?;
+    wait_until("the node knows the subscription", LIMIT, || Ok(device.publish("jobs", "job", 1, false)? == 0))?;
+    assert_eq!(worker.message()?.payload, "job");
+
+    fs::write(&file, "rules: [{allow: publish, topics: jobs}]")?;
+    wait_until("the node has reloaded its file", LIMIT, || Ok(device.publish("state", "up", 1, false)? == 0x87))?;
+    drop(device);
+    wait_until("the will is dropped", LIMIT, || {
+        Ok(cluster
+            .get(2, "/metrics")?
+            .1
+            .lines()
+            .any(|line| line.contains("will_not_authorized") && line.ends_with(" 1")))
+    })
 }

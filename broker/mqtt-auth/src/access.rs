@@ -306,6 +306,12 @@ impl Access {
         }
     }
 
+    /// Returns whether a file of users has ACL rules too.
+    #[must_use]
+    pub fn has_rules_among_users(&self) -> bool {
+        self.all_providers().any(|(_, provider)| provider.rules_for_others().is_some())
+    }
+
     /// Iterates over the providers of the node and of all listeners, each once.
     fn all_providers(&self) -> impl Iterator<Item = &(String, Arc<dyn Provider>)> {
         let own = self.everywhere().filter(|access| access.listener.as_ref().is_none_or(|own| own.has_own_providers));

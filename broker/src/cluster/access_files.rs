@@ -4,13 +4,16 @@
 //! Each node shares digests of its files by gossip ([`AccessDigests`]), which don't reveal the files.
 
 use super::status::Status;
-use base_cluster::{Cluster, Facts, Members};
+use base_cluster::{Cluster, Facts};
 use base_types::NodeId;
+use hermod_data_path::delivery::node::Node;
 use management::Condition;
 use management::model::Alarm;
 use mqtt_auth::AccessDigests;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
+use std::sync::Arc;
+use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
 /// Gossip key of the digests of a node's users and access rules.
@@ -28,18 +31,35 @@ pub(crate) fn publish(cluster: &Cluster, digests: &AccessDigests) {
     }
 }
 
+/// Tells `node` whether another node has other rules, until `stop`. A node that is down counts too, because its clients
+/// may return to it.
+pub(crate) async fn compare_rules(cluster: Cluster, node: Arc<Node>, stop: CancellationToken) {
+    let (mut facts, mut members) = (cluster.facts(), cluster.members());
+    let has_rules_among_users = node.access.has_rules_among_users();
+    loop {
+        let all = shared(members.borrow_and_update().nodes.keys().copied(), &facts.borrow_and_update());
+        let differ = |key: &str| all.values().zip(all.values().skip(1)).any(|(a, b)| a[key] != b[key]);
+        node.set_rules_differ(differ("rules") || has_rules_among_users && differ("users"));
+        tokio::select! {
+            () = stop.cancelled() => return,
+            changed = facts.changed() => if changed.is_err() { return },
+            changed = members.changed() => if changed.is_err() { return },
+        }
+    }
+}
+
 impl Status {
     /// Returns a note if the live nodes have different users, and one if they have different rules.
     pub(super) fn access_notes(&self) -> Vec<Alarm> {
         let (members, facts) = (self.cluster.members().borrow().clone(), self.cluster.facts().borrow().clone());
-        notes(&shared(&members, &facts), |node| members.get(node).map_or_else(String::new, |it| it.addr.to_string()))
+        let live = members.nodes.values().filter(|member| member.state.is_live()).map(|member| member.run.node);
+        notes(&shared(live, &facts), |node| members.get(node).map_or_else(String::new, |it| it.addr.to_string()))
     }
 }
 
-/// Returns what the live nodes share. Nodes of an earlier release share nothing.
-fn shared(members: &Members, facts: &Facts) -> BTreeMap<NodeId, Value> {
-    let live = members.nodes.values().filter(|member| member.state.is_live()).map(|member| member.run.node);
-    live.filter_map(|node| Some((node, serde_json::from_slice(facts.get(node, KEY)?).ok()?))).collect()
+/// Returns what these nodes share. Nodes of an earlier release share nothing.
+fn shared(nodes: impl Iterator<Item = NodeId>, facts: &Facts) -> BTreeMap<NodeId, Value> {
+    nodes.filter_map(|node| Some((node, serde_json::from_slice(facts.get(node, KEY)?).ok()?))).collect()
 }
 
 fn notes(shared: &BTreeMap<NodeId, Value>, address: impl Fn(NodeId) -> String) -> Vec<Alarm> {

@@ -9,7 +9,7 @@ use mqtt_auth::{Permissions, Principal, UserName, WillRules};
 use mqtt_transport::{Peer, is_chain_revoked};
 use parking_lot::RwLock;
 use std::collections::HashMap;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
 /// Maximum number of clients in [`StoredRights`]. If there are more, the permissions of all are forgotten.
@@ -61,7 +61,11 @@ pub fn tie_to_username(will: &mut Arc<Message>) {
 /// Permissions of the persistent sessions that are members of shared subscriptions. Each message needs them, and it
 /// takes long to find the access rules for a client.
 #[derive(Debug, Default)]
-pub(crate) struct StoredRights(RwLock<Known>);
+pub(crate) struct StoredRights {
+    known: RwLock<Known>,
+    /// Whether another node has other rules in its files, and may allow what this node denies.
+    differ_elsewhere: AtomicBool,
+}
 
 /// Puts the users, rules and bans in this node's replica into force, and returns whether it could.
 pub(crate) type AccessRefresh = OnceLock<Box<dyn Fn() -> bool + Send + Sync>>;
@@ -179,6 +183,15 @@ impl Node {
         })
     }
 
+    /// Sets whether another node has other rules in its files. Then only its connection decides what a client receives.
+    pub fn set_rules_differ(&self, differ: bool) {
+        self.rights.differ_elsewhere.store(differ, Ordering::Relaxed);
+    }
+
+    pub(crate) fn rules_differ(&self) -> bool {
+        self.rights.differ_elsewhere.load(Ordering::Relaxed)
+    }
+
     /// Returns false only if it is certain that a client with a persistent session may not receive messages of a topic.
     /// Otherwise the client's connection decides. A ban only delays messages, and if this node doesn't admit the
     /// client, another node may, now or later.
@@ -189,6 +202,9 @@ impl Node {
         incarnation: u64,
         topic: &TopicName,
     ) -> bool {
+        if self.rules_differ() {
+            return true;
+        }
         let id = ClientKey { tenant: tenant.clone(), client: client.clone() };
         let Some(session) = self.ownership(&id, incarnation) else { return true };
         let allows = |rights: &[Permissions]| rights.is_empty() || rights.iter().any(|it| it.may_receive(topic));
@@ -207,7 +223,7 @@ impl Node {
     fn check_receiver(&self, id: &ClientKey, session: &Ownership, check: impl Fn(&[Permissions]) -> bool) -> bool {
         let generation = self.access.generation_of_all();
         {
-            let known = self.rights.0.read();
+            let known = self.rights.known.read();
             if known.generation == generation
                 && let Some((owner, rules, rights)) = known.clients.get(id)
                 && (owner, *rules) == (&session.owner, session.rules)
@@ -225,7 +241,7 @@ impl Node {
         let rights = self.principals(id, &session.owner).into_iter().flat_map(of_name);
         let rights: Vec<_> = rights.filter(Permissions::may_connect).collect();
         let result = check(&rights);
-        let mut known = self.rights.0.write();
+        let mut known = self.rights.known.write();
         if known.generation != generation || known.clients.len() >= CLIENTS_MAX {
             *known = Known { generation, clients: HashMap::new() };
         }

@@ -158,8 +158,8 @@ impl Shard {
         }));
     }
 
-    /// Discards and counts a will that only the connection knows to be denied, for example that of a client with a JWT.
-    /// All other wills are authorized when they are due.
+    /// Discards and counts a will that only the connection or its node knows to be denied, for example that of a client
+    /// with a JWT. All other wills are authorized when they are due.
     fn authorize_will(&self, conn: &mut Conn, fate: WillFate) -> WillFate {
         let target = conn.rare.as_mut().and_then(|rare| rare.will_target.take());
         let Some(WillTarget { topic, qos, retain, .. }) = target else { return fate };
@@ -178,7 +178,7 @@ impl Shard {
         let Some(client) = &conn.identity.principal else { return fate };
         let stored = Principal { accepted: None, ..client.clone() };
         let has_own_rules = conn.identity.session_rules(&self.node.access) == SessionRules::OfLogin;
-        if !has_own_rules && !self.node.access.of_stored(&stored).iter().any(allows) {
+        if !has_own_rules && !self.node.rules_differ() && !self.node.access.of_stored(&stored).iter().any(allows) {
             return fate;
         }
         self.node.metrics.node().denied.inc(counters::denied_publish(retain));
