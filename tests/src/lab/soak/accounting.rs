@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
-use std::{io, thread};
+use std::{fs, io, thread};
 
 /// Time within which messages must arrive, and counters and alarms must show a drop.
 pub(super) const SETTLES: Duration = Duration::from_secs(15);
@@ -125,6 +125,16 @@ impl Ledger {
         })
     }
 
+    /// Connects the persistent session, and leaves its messages queued.
+    fn visit(&self, site: &mut Site<'_>) -> io::Result<()> {
+        let tenant = self.tenant.clone();
+        site.retry(move |mqtt, _| {
+            let mut client = login(mqtt, &tenant, Connect::persistent(Level::V5, SLEEPER))?;
+            client.leave_messages_queued();
+            client.disconnect()
+        })
+    }
+
     /// Fetches messages until the counters explain all that are missing.
     pub(super) fn balance(&self, site: &mut Site<'_>, filter: &'static str, after: &str) -> io::Result<()> {
         site.require(Breach::Silent, SETTLES, |site| {
@@ -160,10 +170,15 @@ pub(super) fn fill_queue(site: &mut Site<'_>) -> io::Result<()> {
         ledger.fetch(site, "data")?;
         site.has_full_queue = true;
         ledger.publish(site, "data", 15, 16)?;
-        if site.step.is("limit", "raised") {
+        if !site.step.is("limit", "kept") {
             site.insist(&["tenant", "set", &ledger.tenant, "SessionInboxSize=1000"])?;
             ledger.publish(site, "data", 35, 16)?;
-            ledger.collect(site, "data", "the queue limit was raised")?;
+            if site.step.is("limit", "lowered") {
+                site.insist(&["tenant", "set", &ledger.tenant, "SessionInboxSize=20"])?;
+                ledger.visit(site)?;
+                ledger.publish(site, "data", 1, 16)?;
+            }
+            ledger.collect(site, "data", "the queue limit was changed")?;
             return ledger.close(site);
         }
         ledger.publish(site, "data", 35, 16)?;
@@ -178,6 +193,37 @@ pub(super) fn fill_queue(site: &mut Site<'_>) -> io::Result<()> {
             })?;
         }
         ledger.balance(site, "data", "a queue overflowed")?;
+        ledger.close(site)
+    })
+}
+
+/// Restarts a node with an ACL file that denies a subscription. A client that has this subscription at the other nodes
+/// must get the messages that are published at that node.
+pub(super) fn restart_with_own_rules(site: &mut Site<'_>) -> io::Result<()> {
+    const FILTER: &str = "$share/elsewhere/data";
+    site.without_fault(|site| {
+        let (mut ledger, node, members) = (Ledger::open(site)?, site.draw_working()?, site.members.clone());
+        let others: Vec<_> = members.iter().copied().filter(|other| *other != node).collect();
+        let (file, arguments) = (site.cluster.directory().join("own-rules.yml"), site.arguments.clone());
+        let deny = format!("{{deny: subscribe, clients: {SLEEPER}, topics: data}}");
+        fs::write(&file, format!("rules: [{deny}, {{allow: all, topics: ['#', '$SYS/#']}}]"))?;
+        site.stop(&[node])?;
+        site.arguments.push(format!("-Dauth.aclFile={}", file.display()));
+        site.launch(node)?;
+        site.arguments = arguments;
+        site.until_healthy()?;
+
+        site.members.clone_from(&others);
+        ledger.fetch(site, FILTER)?;
+        site.members = vec![node];
+        ledger.publish(site, "data", 10, 16)?;
+        site.members = others;
+        ledger.collect(site, FILTER, "a node with other rules has routed them")?;
+        site.members = members;
+
+        site.stop(&[node])?;
+        site.launch(node)?;
+        site.until_healthy()?;
         ledger.close(site)
     })
 }

@@ -258,8 +258,9 @@ pub(super) static KINDS: &[Kind] = &[
         "fill-queue",
         Queues,
         accounting::fill_queue,
-        &[("limit", &["kept", "raised"]), ("then", &["nothing", "upgrade-check"])],
+        &[("limit", &["kept", "raised", "lowered"]), ("then", &["nothing", "upgrade-check"])],
     ),
+    action("restart-with-own-rules", Queues, accounting::restart_with_own_rules, &[]),
     action("leave-group", Queues, accounting::leave_group, &[("qos", &["1", "2"])]),
     action(
         "bridge",
