@@ -231,10 +231,14 @@ fn make_room(
     space: &mut dyn KvSpace,
 ) -> Result<InsertOutcome, KvError> {
     let cost = insert.cost;
+    // An import can exceed the limits, and one new message must not drop that surplus. Older releases drop it.
+    let (held, held_bytes) =
+        if insert.context.limits.is_some() { (inbox.queue.messages, inbox.queue.bytes) } else { (0, 0) };
     let full = |inbox: &Inbox| {
         let (messages, limits) = (inbox.queue.messages, inbox.record.limits);
+        let (max, bytes_max) = (limits.messages.max(held), limits.bytes.max(held_bytes));
         // A message that is larger than the limit still fits into an empty queue.
-        messages >= limits.messages || (messages > 0 && inbox.queue.bytes.saturating_add(cost) > limits.bytes)
+        messages >= max || (messages > 0 && inbox.queue.bytes.saturating_add(cost) > bytes_max)
     };
     if !full(inbox) {
         return Ok(InsertOutcome::Stored);

@@ -1,7 +1,7 @@
 //! Tests of sessions that come from another broker.
 
 use crate::store::store_test::{Node, eventually, with_will};
-use crate::testing::{LIMITS, START, attach, inbox, message, will};
+use crate::testing::{LIMITS, START, attach, inbox, insert, message, to, will};
 use crate::{Added, ArchivedPart, DueWill, Exported, ImportedSession, ImportedState, RangeChoice, WillHandling};
 use base_kv_api::{NEWEST_LOG_FORMAT, Visit};
 use base_types::{PacketId, QoS, SubscriptionFilter, SubscriptionOptions, WallMs};
@@ -254,9 +254,9 @@ async fn an_empty_list_of_groups_is_recorded_only_if_all_nodes_can_read_it() {
     for (format, is_recorded) in [(NEWEST_LOG_FORMAT, true), (4, false)] {
         let (node, _) = Node::restricted(format);
         let version = node.attach(attach("c", 100)).await;
-        let to = crate::testing::to("c", version.incarnation);
+        let to = to("c", version.incarnation);
         let to = inbox_api::InboxReceiver { groups: inbox_api::Groups::NONE, ..to };
-        node.store.insert(crate::testing::insert(b"own", vec![to])).await.unwrap();
+        node.store.insert(insert(b"own", vec![to])).await.unwrap();
         let queue = node.store.fetch(&inbox("c"), version, 1, 100, 1 << 20).await.unwrap();
         assert_eq!(queue[0].groups.is_recorded(), is_recorded);
     }
@@ -432,4 +432,15 @@ async fn archives_that_agree_add_each_message_once() {
     for format in [4, NEWEST_LOG_FORMAT] {
         assert_eq!(queue_from(format, &[(8, "aa"), (8, "aabc"), (8, "aabc"), (9, "abc")]).await, "aabc");
     }
+}
+
+#[tokio::test]
+async fn a_new_message_does_not_drop_all_that_an_import_has_queued_beyond_the_limit() {
+    let (node, limits) = (Node::new(), inbox_api::QueueLimits { messages: 2, ..LIMITS });
+    node.store.set_limits(crate::TenantLimits { defaults: limits, own: [].into() });
+    let version = node.attach(inbox_api::Attach { limits, ..attach("c", 100) }).await;
+    node.detach("c", version, inbox_api::WillFate::Discard).await;
+    node.store.import(session()).await.unwrap();
+    node.store.insert(insert(b"new", vec![to("c", version.incarnation)])).await.unwrap();
+    assert_eq!(node.store.stored_messages(), 4);
 }
