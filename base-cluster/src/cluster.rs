@@ -13,7 +13,7 @@ use crate::problem::Problem;
 use crate::seal::Refusal;
 use crate::seeds::MissingSeed;
 use crate::swim::{Swim, SwimOptions};
-use base_rpc::{Reply, Service};
+use base_rpc::{Mesh, Reply, Service};
 use base_types::{NodeId, NodeRun};
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -200,6 +200,11 @@ impl Cluster {
     #[must_use]
     pub fn facts(&self) -> watch::Receiver<Arc<Facts>> {
         self.0.exchange.facts()
+    }
+
+    /// Brings [`Self::facts`] up to date with what `node` knows now. Returns whether that node has answered.
+    pub async fn fetch_facts(&self, mesh: &dyn Mesh, node: NodeId) -> bool {
+        self.0.exchange.fetch(mesh, node).await
     }
 
     /// Returns the problems that keep this node from taking part in the cluster. Empty when all is well.

@@ -50,7 +50,7 @@ use hermod_data_path::delivery::routes::RouteSearch;
 use management::model::{BackupOptions, Changed, EventKind, Listener, Restored};
 use management::{Ask, ask};
 use management::{AskError, NodeName, Question};
-use metadata_store::Version;
+use metadata_store::{Author, Version};
 use mqtt_auth::ClusterUsers;
 use node_config::{InForce, Loaded};
 use parking_lot::Mutex;
@@ -196,6 +196,16 @@ impl Nodes {
     /// Returns the tokens that operators have created for the HTTP interface.
     pub(crate) fn tokens(&self) -> Tokens {
         self.services.tokens.clone()
+    }
+
+    /// Returns the author of a caller's changes. Fails if this node can't tell whether its token was removed (P8).
+    fn author(&self, caller: &Caller) -> Result<Author, AskError> {
+        if caller.token_version.is_some() && self.metadata.misses_gossip() {
+            let why =
+                "this node is no longer a member of the cluster, so it can't confirm the API token; use another node";
+            return Err(AskError::Failed(why.to_owned()));
+        }
+        Ok(self.services.tokens.author(caller))
     }
 
     async fn answer(&self, question: Question) -> Result<Value, AskError> {
@@ -406,7 +416,7 @@ impl management::Cluster for Nodes {
     }
 
     async fn change(&self, caller: &Caller, question: Question) -> Result<Changed<Value>, AskError> {
-        let editor = Editor::new(&self.metadata.store, self.membership.as_deref(), self.services.tokens.author(caller));
+        let editor = Editor::new(&self.metadata.store, self.membership.as_deref(), self.author(caller)?);
         let audit = editor.audit_guard(|text| {
             tracing::info!(target: telemetry::AUDIT, by = %caller, "{text}");
             let text = format!("{} {text}", caller.name);
@@ -421,12 +431,12 @@ impl management::Cluster for Nodes {
 
     async fn confirm_token(&self, caller: &Caller) -> Result<(), AskError> {
         let recovered = self.node.recovered_groups();
-        Editor::new(&self.metadata.store, None, self.services.tokens.author(caller)).confirm_token().await?;
+        Editor::new(&self.metadata.store, None, self.author(caller)?).confirm_token().await?;
         recheck::history(&self.node, caller, &recovered).await
     }
 
     async fn recheck_token(&self, caller: &Caller) -> Result<(), AskError> {
-        let (author, membership) = (self.services.tokens.author(caller), self.membership.as_deref());
+        let (author, membership) = (self.author(caller)?, self.membership.as_deref());
         let recovered = self.node.recovered_groups();
         let store = &self.metadata.store;
         recheck::token(store, author, |token| recheck::ask_peers(store.view(), membership, token)).await?;

@@ -6,7 +6,7 @@ use super::{COMPARE, Exchange, PING, SEND, begin};
 use crate::facts::{Delta, Have, put_list};
 use crate::links::Links;
 use crate::member::{MemberState, Members};
-use base_rpc::{Lane, Service};
+use base_rpc::{Lane, Mesh, Service};
 use base_types::wire::Reader;
 use base_types::{NodeId, NodeRun};
 use futures_util::StreamExt;
@@ -64,6 +64,30 @@ pub(crate) struct Task<L: ?Sized> {
     comparing: u32,
     /// Nodes that share values but are not in the list of members, each with the time at which this was noticed.
     non_members: BTreeMap<NodeId, Instant>,
+}
+
+impl Exchange {
+    /// Fetches all values that a node has and this one lacks. Returns whether that node has answered.
+    pub(crate) async fn fetch(&self, mesh: &dyn Mesh, node: NodeId) -> bool {
+        for _ in 0..ROUNDS {
+            match self.fetch_some(mesh, node).await {
+                None => return false,
+                Some((_, false)) => break,
+                Some((_, true)) => {}
+            }
+        }
+        true
+    }
+
+    /// Fetches as many missing values as fit into one message. Returns what the node has, and whether any value was
+    /// new.
+    async fn fetch_some(&self, mesh: &(impl Mesh + ?Sized), node: NodeId) -> Option<(Vec<Have>, bool)> {
+        let mut body = begin(COMPARE);
+        put_list(&self.book.lock().digest(), &mut body, Have::put);
+        let call = mesh.call(node, Lane::Bulk, Service::FACTS, body.freeze(), DEADLINE).await;
+        let (theirs, deltas) = self.decode(node, call, |r| Ok((Have::get_list(r)?, Delta::get_list(r)?)))?;
+        Some((theirs, self.learn(deltas)))
+    }
 }
 
 impl<L: Links + ?Sized> Task<L> {
@@ -187,12 +211,7 @@ impl<L: Links + ?Sized> Task<L> {
         self.calls.push(Box::pin(async move {
             let mut before = None;
             for _ in 0..ROUNDS {
-                let mut body = begin(COMPARE);
-                put_list(&exchange.book.lock().digest(), &mut body, Have::put);
-                let call = links.call(node, Lane::Bulk, Service::FACTS, body.freeze(), DEADLINE).await;
-                let both = exchange.decode(node, call, |r| Ok((Have::get_list(r)?, Delta::get_list(r)?)));
-                let Some((theirs, deltas)) = both else { break };
-                let has_learned = exchange.learn(deltas);
+                let Some((theirs, has_learned)) = exchange.fetch_some(&*links, node).await else { break };
                 let lacking = exchange.book.lock().lacking(&theirs);
                 // A node does not take back the values of a dead node that it has forgotten. The other node may keep
                 // them for some more minutes, and must not send them again and again.

@@ -316,8 +316,23 @@ impl SharedUsers {
     /// change silently if it has a newer one.
     async fn tell(&self, node: NodeId, change: &Request) -> Result<bool, CallError> {
         self.call(node, change).await?;
-        let Some(digests) = self.digests_of(node).await else { return Ok(false) };
-        Ok(self.fetch(node, &digests).await)
+        Ok(self.fetch_now(node).await)
+    }
+
+    /// Fetches the changes that the live nodes of this cluster have now. Returns the nodes that have answered.
+    pub(crate) async fn fetch_from_all(&self) -> BTreeSet<NodeId> {
+        let Some(cluster) = &self.cluster else { return BTreeSet::new() };
+        let (owner, lineages) = (*self.owner.lock().await, Lineages::of(cluster));
+        let peers =
+            summaries(cluster).into_iter().filter(|(node, (_, it))| owner.shares_with(&it.peer(*node, &lineages)));
+        let fetched = join_all(peers.map(async |(node, _)| self.fetch_now(node).await.then_some(node))).await;
+        fetched.into_iter().flatten().collect()
+    }
+
+    /// Like [`Self::fetch`], with the digests that a node has now.
+    async fn fetch_now(&self, node: NodeId) -> bool {
+        let Some(digests) = self.digests_of(node).await else { return false };
+        self.fetch(node, &digests).await
     }
 
     async fn call(&self, node: NodeId, request: &Request) -> Result<Bytes, CallError> {

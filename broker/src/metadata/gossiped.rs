@@ -25,6 +25,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 /// The tables besides the users, each with its name in gossip and the number of rows that older releases accept.
@@ -36,6 +38,9 @@ const SETTINGS: [(Table, &str, usize); 4] = [
 ];
 /// Maximum number of users in one call to another node.
 const USERS_PER_CALL: usize = 1000;
+/// Maximum wait for the rows of a majority before a change, and the pause between two attempts.
+const CATCH_UP_WAIT: Duration = Duration::from_secs(5);
+const CATCH_UP_PAUSE: Duration = Duration::from_millis(100);
 
 /// Components of this node that [`Gossiped::open`] needs.
 pub(super) struct Parts {
@@ -98,7 +103,7 @@ impl Gossiped {
     }
 
     /// Waits, while [`Self::run`] runs, until the view has the rows of the other nodes.
-    pub(super) async fn catch_up(&self) {
+    pub(super) async fn refill(&self) {
         self.users.wait_until_current().await;
         join_all(self.settings.iter().map(|(_, settings)| settings.catch_up())).await;
         self.show_changes();
@@ -192,6 +197,11 @@ impl Gossiped {
         missing.into_iter().map(|node| status.name_of(node)).collect()
     }
 
+    /// Returns whether this node was evicted. It gets no gossip then, and changes are committed without it.
+    pub(super) fn is_excluded(&self) -> bool {
+        self.status.as_ref().is_some_and(|status| !self.is_live(status.cluster.me().node))
+    }
+
     fn is_live(&self, node: NodeId) -> bool {
         let Some(status) = &self.status else { return false };
         let members = status.cluster.members().borrow().clone();
@@ -235,6 +245,24 @@ impl Gossiped {
 impl Interim for Gossiped {
     fn is_frozen(&self) -> bool {
         self.host.log_format().writes() >= LOG_FORMAT
+    }
+
+    async fn catch_up(&self) -> bool {
+        let Some(status) = &self.status else { return true };
+        let compared = async {
+            while !self.is_excluded() {
+                let fetch = async |node| status.cluster.fetch_facts(&*status.rpc, node).await.then_some(node);
+                let nodes = join_all(self.users.fetch_from_all().await.into_iter().map(fetch)).await;
+                join_all(self.settings.iter().map(|(_, settings)| settings.catch_up())).await;
+                self.show_changes();
+                if self.has_majority(|node| nodes.contains(&Some(node))) {
+                    return true;
+                }
+                sleep(CATCH_UP_PAUSE).await;
+            }
+            false
+        };
+        timeout(CATCH_UP_WAIT, compared).await.unwrap_or(false)
     }
 
     fn can_confirm(&self, rows: &[InterimWrite], by: Confirmers) -> bool {

@@ -74,6 +74,11 @@ impl Migration {
 }
 
 impl Metadata {
+    /// Returns whether this node was evicted before the import, so that a quorum can't tell it of removed tokens.
+    pub(crate) fn misses_gossip(&self) -> bool {
+        self.migration.gossiped().is_some_and(|gossiped| gossiped.is_excluded())
+    }
+
     /// Takes the steps of the migration whenever the range has no tables. Never returns.
     pub(super) async fn migrate(&self) {
         loop {
@@ -81,7 +86,7 @@ impl Metadata {
                 let stop = CancellationToken::new();
                 // After an earlier import, the files are archived, and only other nodes have the rows.
                 let refilled = stop.run_until_cancelled(async {
-                    gossiped.catch_up().await;
+                    gossiped.refill().await;
                     self.view().resume_interim();
                 });
                 let imported = async {

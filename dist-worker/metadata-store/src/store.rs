@@ -35,6 +35,11 @@ pub trait Interim: Send + Sync {
     /// Returns whether the import may have begun, so that a write could be missed.
     fn is_frozen(&self) -> bool;
 
+    /// Passes the rows of the other nodes to the view. Returns whether it has all confirmed changes afterwards.
+    async fn catch_up(&self) -> bool {
+        true
+    }
+
     /// Returns whether the nodes run that have to confirm a [write](Self::write).
     fn can_confirm(&self, _rows: &[InterimWrite], _by: Confirmers) -> bool {
         true
@@ -260,6 +265,7 @@ impl Store {
         let has_quorum = self.catch_up_within(if is_cut_off { SHORT_QUORUM_WAIT } else { QUORUM_WAIT }).await;
         let interim = self.interim.lock().clone();
         if let Some(interim) = interim.filter(|interim| !interim.is_frozen() && self.view.head().is_none()) {
+            let has_quorum = has_quorum && interim.catch_up().await;
             return Route::Interim { interim, has_quorum };
         }
         let imported = async {
@@ -356,6 +362,11 @@ impl Store {
             .read_committed(|tables| Ok((txn.conflict(tables)?, txn.rows(tables)?, txn.only_adds(tables)?)))?;
         if conflict.is_some() && !rows.is_empty() {
             return Ok(None);
+        }
+        // Nothing checks the conditions later. This node may have been evicted, and have missed committed removals.
+        let may_undo_removal = !change.is_revocation && (author.token.is_some() || !only_adds);
+        if may_undo_removal && matches!(if_confirmed, Outcome::Unconfirmed(_)) {
+            return Err(ChangeError::NoQuorum);
         }
         let by = if only_adds && !change.is_revocation { Confirmers::Majority } else { Confirmers::All };
         if author.requires_commit && !interim.can_confirm(&rows, by) {

@@ -460,7 +460,7 @@ impl Interim for Local {
 
 #[tokio::test(start_paused = true)]
 async fn changes_go_to_the_interim_rows_until_these_are_frozen_and_then_wait_for_the_import() {
-    let (cluster, ann) = (Cluster::unimported(), ann());
+    let (cluster, ann, bob) = (Cluster::unimported(), ann(), key(Table::Users, "bob"));
     let interim = Arc::new(Local(Arc::clone(cluster.stores[0].view()), AtomicBool::new(false)));
     cluster.stores[0].set_interim(Some(interim.clone()));
     assert_eq!(cluster.change(0, set(&ann, "old")).await, Outcome::Replicated);
@@ -470,13 +470,16 @@ async fn changes_go_to_the_interim_rows_until_these_are_frozen_and_then_wait_for
     };
     assert_eq!(cluster.change(0, replace_all).await, Outcome::Replicated);
     cluster.cut_off(0);
-    assert!(matches!(cluster.change(0, edit(&ann, "+alone")).await, Outcome::Unconfirmed(_)));
+    assert!(matches!(cluster.change(0, set(&bob, "bob")).await, Outcome::Unconfirmed(_)));
+    let edited = cluster.change_as(0, &Author::default(), edit(&ann, "+alone")).await;
+    assert!(matches!(edited, Err(ChangeError::NoQuorum)), "the others may have removed the row: {edited:?}");
     cluster.heal(0).await;
     interim.1.store(true, Ordering::Relaxed);
     assert!(matches!(cluster.change(0, edit(&ann, "+frozen")).await, Outcome::Pending(_)));
     cluster.stores[0].import().await.unwrap();
     assert_eq!(cluster.heal(0).await, [""; 0]);
-    assert_eq!(cluster.values(&ann), ["ann+alone+frozen"; 3]);
+    assert_eq!(cluster.values(&ann), ["ann+frozen"; 3]);
+    assert_eq!(cluster.values(&bob), ["bob"; 3]);
 }
 
 /// Interim rows that no other node confirms.

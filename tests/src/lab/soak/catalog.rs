@@ -105,7 +105,10 @@ pub(super) static CLUSTER: Kind = Kind {
         ("balancers", &["default", "bifromq"]),
         ("stream", &["created", "declared", "oversized"]),
         ("quotas", &["no", "yes"]),
-        ("link", &["fast", "slow", "gossip-cut", "stale-node", "old-node", "late-node", "racing-edits"]),
+        (
+            "link",
+            &["fast", "slow", "gossip-cut", "stale-node", "old-node", "late-node", "racing-edits", "evicted-node"],
+        ),
         ("http", &["no", "yes"]),
         ("jwt", &["no", "yes"]),
         ("midway", &["nothing", "used-node", "undone-recovery", "evicted-majority", "no-config", "damaged-bans"]),

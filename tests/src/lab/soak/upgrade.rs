@@ -46,6 +46,9 @@ pub(super) fn play(site: &mut Site<'_>, old: &Path, new: &Path) -> io::Result<()
         if is_last && link == "racing-edits" {
             access::remove_during_edits(site, nodes[0], nodes[1])?;
         }
+        if is_last && link == "evicted-node" {
+            revoke_beside_evicted_node(site, &mut number, nodes[0], nodes[1])?;
+        }
         if is_last {
             // An upgraded node commits revocations only while all nodes run.
             change_access(site, &mut number)?;
@@ -345,6 +348,25 @@ fn revoke_beside_stale_node(site: &mut Site<'_>, number: &mut usize, revokes: us
         access::check(site)?;
     }
     Ok(())
+}
+
+/// Evicts an upgraded node that keeps running, and revokes access at another one. The evicted node gets no gossip, so
+/// it must accept no API token until it has rejoined.
+fn revoke_beside_evicted_node(
+    site: &mut Site<'_>,
+    number: &mut usize,
+    revokes: usize,
+    evicted: usize,
+) -> io::Result<()> {
+    change_access(site, number)?;
+    access::check(site)?;
+    let id = site.cluster.json(evicted, "/cluster")?["me"].as_str().unwrap_or_default().to_owned();
+    site.load.fault();
+    site.insist_at(revokes, &["evict", &id, "--force"])?;
+    site.pass(NOTICED)?;
+    access::revoke_at(site, revokes)?;
+    crash(site, evicted)?;
+    access::check(site)
 }
 
 /// Kills a node within two seconds, starts it again, and waits until all nodes are ready.
