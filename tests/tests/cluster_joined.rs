@@ -292,7 +292,11 @@ fn two_clusters_with_data_wait_for_an_operator_who_archives_one_and_imports_it()
     for _ in 0..2 {
         let told = archive(&cluster, asked, &["import"])?;
         assert!(told.contains("was imported") && told.contains("can bring back deleted sessions"), "{told}");
-        let list = cluster.run(asked, &["stream", "list"])?.1;
+        let mut list = String::new();
+        wait_until("the sessions have a leader", LIMIT, || {
+            list = cluster.run(asked, &["stream", "list"])?.1;
+            Ok(!list.contains("no range of the sessions answers"))
+        })?;
         let copy = list.split_whitespace().find(|word| word.starts_with("t-archived-")).expect(&list);
         let archived = cluster.run(asked, &["stream", "read", copy])?.1;
         assert!(archived.lines().count() == 1 && archived.contains(&format!("queued/{goes}  before")), "{archived}");
