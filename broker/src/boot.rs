@@ -184,7 +184,7 @@ pub(crate) async fn start(
     let (bridges, streams) = (operators.bridges(), operators.stream_service());
     let (loaded, cluster) = (loaded.clone(), joined.map(|membership| membership.cluster.clone()));
     if let Some(gossip) = cluster.clone() {
-        let comparison = cluster::compare_rules(gossip, Arc::clone(&node), stop.clone());
+        let comparison = cluster::compare_rules(gossip, Arc::clone(&access), stop.clone());
         base_task::service("rules of other nodes", &stop, comparison);
     }
     let reloader = Reloader { inputs, loaded, access, cluster, certificates, node: Arc::clone(&node), operators, logs };

@@ -3,6 +3,7 @@
 mod cluster_rules;
 mod explain;
 mod listeners;
+mod other_nodes;
 mod wills;
 
 use crate::account_files::{DynamicSecurityFile, UsersFile};
@@ -38,7 +39,9 @@ pub use cluster_rules::ClusterRules;
 pub use explain::{Attempt, Explanation};
 use listeners::Listener;
 pub use listeners::ListenerAccess;
-pub use wills::WillRules;
+use other_nodes::Comparison;
+pub use other_nodes::RulesBySetup;
+pub use wills::{ListenerTag, WillRules};
 
 /// Clients that may connect without a user name.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -73,6 +76,8 @@ pub struct AccessConfig {
     pub cluster_users: ClusterUsers,
     /// Listeners with users or access rules of their own.
     pub listeners: Vec<ListenerAccess>,
+    /// Whether `listeners` has all listeners, so that no client gets the node's settings as they are.
+    pub has_all_listeners: bool,
 }
 
 /// Reason why a provider or the rules file can't be used.
@@ -121,6 +126,9 @@ pub struct Access {
     listeners: Vec<Self>,
     /// Listener to which this object belongs; `None` for the node.
     listener: Option<Listener>,
+    /// Whether clients can connect with these users and rules.
+    is_used: bool,
+    comparison: Comparison,
 }
 
 /// Providers of authentication in the order in which they are asked, each with its name.
@@ -179,6 +187,8 @@ impl Access {
             fingerprints,
             listeners: Vec::new(),
             listener: None,
+            is_used: !config.has_all_listeners,
+            comparison: Comparison::default(),
         };
         for listener in config.listeners {
             access.add_listener(listener, &setup)?;
@@ -304,12 +314,6 @@ impl Access {
             users: of_all(self.all_providers().filter_map(|(_, provider)| provider.digest()).collect()),
             rules: of_all(self.all_rules().map(|rules| rules.digest()).collect()),
         }
-    }
-
-    /// Returns whether a file of users has ACL rules too.
-    #[must_use]
-    pub fn has_rules_among_users(&self) -> bool {
-        self.all_providers().any(|(_, provider)| provider.rules_for_others().is_some())
     }
 
     /// Iterates over the providers of the node and of all listeners, each once.

@@ -43,7 +43,7 @@ mod watched_file;
 
 pub use access::{
     Access, AccessConfig, AccessDigests, AccessError, Anonymous, Attempt, ClusterRules, Explanation, ListenerAccess,
-    WillRules,
+    ListenerTag, RulesBySetup, WillRules,
 };
 pub use acl::AclError;
 pub use answers::{Action, Answers, Ask, Ruling, Verdict};

@@ -29,12 +29,14 @@ pub(crate) fn access_config(config: &NodeConfig) -> AccessConfig {
         anonymous: config.anonymous_at(listener),
         user_is_client_id: listener.auth.user_is_client_id.unwrap_or(auth.user_is_client_id),
     };
+    let has_all_listeners = others.is_empty() && !own.is_empty();
     AccessConfig {
         providers: providers(auth),
         user_is_client_id: auth.user_is_client_id,
         acl_file: auth.acl_file.clone(),
         // If each listener has its own users, no client uses those of the node.
-        anonymous: if others.is_empty() && !own.is_empty() { Anonymous::Never } else { config.anonymous() },
+        anonymous: if has_all_listeners { Anonymous::Never } else { config.anonymous() },
+        has_all_listeners,
         fetch: Some(fetch),
         listeners: own.into_iter().map(of_listener).collect(),
         ..AccessConfig::default()

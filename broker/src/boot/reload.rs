@@ -71,7 +71,7 @@ impl Reloader {
     /// Lets the other nodes compare their users and rules with those of this node.
     fn share(&self) {
         if let Some(cluster) = &self.cluster {
-            publish_access_files(cluster, &self.access.digests());
+            publish_access_files(cluster, &self.access);
         }
     }
 

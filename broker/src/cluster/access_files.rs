@@ -4,12 +4,11 @@
 //! Each node shares digests of its files by gossip ([`AccessDigests`]), which don't reveal the files.
 
 use super::status::Status;
-use base_cluster::{Cluster, Facts};
+use base_cluster::{Cluster, Facts, Members};
 use base_types::NodeId;
-use hermod_data_path::delivery::node::Node;
 use management::Condition;
 use management::model::Alarm;
-use mqtt_auth::AccessDigests;
+use mqtt_auth::{Access, AccessDigests};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,8 +19,9 @@ use tracing::warn;
 const KEY: &str = "access-files";
 
 /// Shares the digests of this node's users and rules.
-pub(crate) fn publish(cluster: &Cluster, digests: &AccessDigests) {
-    let value = json!({ "users": digests.users, "rules": digests.rules });
+pub(crate) fn publish(cluster: &Cluster, access: &Access) {
+    let AccessDigests { users, rules } = access.digests();
+    let value = json!({ "users": users, "rules": rules, "setups": access.rules_by_setup() });
     if let Err(error) = cluster.publish(KEY, value.to_string().into_bytes()) {
         warn!(
             %error,
@@ -31,15 +31,17 @@ pub(crate) fn publish(cluster: &Cluster, digests: &AccessDigests) {
     }
 }
 
-/// Tells `node` whether another node has other rules, until `stop`. A node that is down counts too, because its clients
-/// may return to it.
-pub(crate) async fn compare_rules(cluster: Cluster, node: Arc<Node>, stop: CancellationToken) {
-    let (mut facts, mut members) = (cluster.facts(), cluster.members());
-    let has_rules_among_users = node.access.has_rules_among_users();
+/// Compares the rules of this node with those of the other live nodes whenever either change, until `stop`.
+pub(crate) async fn compare_rules(cluster: Cluster, access: Arc<Access>, stop: CancellationToken) {
+    let (mut facts, mut members, mut compared) = (cluster.facts(), cluster.members(), BTreeMap::new());
     loop {
-        let all = shared(members.borrow_and_update().nodes.keys().copied(), &facts.borrow_and_update());
-        let differ = |key: &str| all.values().zip(all.values().skip(1)).any(|(a, b)| a[key] != b[key]);
-        node.set_rules_differ(differ("rules") || has_rules_among_users && differ("users"));
+        let all = shared(&members.borrow_and_update().clone(), &facts.borrow_and_update().clone());
+        if all != compared {
+            let others = all.iter().filter(|(node, _)| **node != cluster.me().node);
+            let setups = others.filter_map(|(_, value)| serde_json::from_value(value["setups"].clone()).ok());
+            access.compare_with(&setups.collect::<Vec<_>>());
+            compared = all;
+        }
         tokio::select! {
             () = stop.cancelled() => return,
             changed = facts.changed() => if changed.is_err() { return },
@@ -52,14 +54,14 @@ impl Status {
     /// Returns a note if the live nodes have different users, and one if they have different rules.
     pub(super) fn access_notes(&self) -> Vec<Alarm> {
         let (members, facts) = (self.cluster.members().borrow().clone(), self.cluster.facts().borrow().clone());
-        let live = members.nodes.values().filter(|member| member.state.is_live()).map(|member| member.run.node);
-        notes(&shared(live, &facts), |node| members.get(node).map_or_else(String::new, |it| it.addr.to_string()))
+        notes(&shared(&members, &facts), |node| members.get(node).map_or_else(String::new, |it| it.addr.to_string()))
     }
 }
 
-/// Returns what these nodes share. Nodes of an earlier release share nothing.
-fn shared(nodes: impl Iterator<Item = NodeId>, facts: &Facts) -> BTreeMap<NodeId, Value> {
-    nodes.filter_map(|node| Some((node, serde_json::from_slice(facts.get(node, KEY)?).ok()?))).collect()
+/// Returns what the live nodes share. Nodes of an earlier release share nothing.
+fn shared(members: &Members, facts: &Facts) -> BTreeMap<NodeId, Value> {
+    let live = members.nodes.values().filter(|member| member.state.is_live()).map(|member| member.run.node);
+    live.filter_map(|node| Some((node, serde_json::from_slice(facts.get(node, KEY)?).ok()?))).collect()
 }
 
 fn notes(shared: &BTreeMap<NodeId, Value>, address: impl Fn(NodeId) -> String) -> Vec<Alarm> {

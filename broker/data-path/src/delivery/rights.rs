@@ -5,11 +5,11 @@ use base_types::{ClientId, ClientKey, Message, TenantId, TopicName, WallMs};
 use bytes::Bytes;
 use bytestring::ByteString;
 use inbox_api::{Ownership, PendingWill, SessionRules};
-use mqtt_auth::{Permissions, Principal, UserName, WillRules};
+use mqtt_auth::{ListenerTag, Permissions, Principal, UserName, WillRules};
 use mqtt_transport::{Peer, is_chain_revoked};
 use parking_lot::RwLock;
 use std::collections::HashMap;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 
 /// Maximum number of clients in [`StoredRights`]. If there are more, the permissions of all are forgotten.
@@ -17,6 +17,8 @@ const CLIENTS_MAX: usize = 64 * 1024;
 
 /// Unit of the kind in the stored form of [`WillRules`]. The lower bits have an incarnation, or else a [`name_tag`].
 const KIND: u64 = 1 << 50;
+/// Unit of the [`ListenerTag`] in the stored form, above the kind.
+const LISTENER: u64 = 8 * KIND;
 
 /// Returns a hash (FNV-1a) that tells apart the names of a renamed user. It is stored, so it must never change.
 fn name_tag(client: &Principal) -> u64 {
@@ -38,8 +40,13 @@ fn encode(rules: WillRules, name_tag: u64) -> WallMs {
     })
 }
 
-fn decode(stored: WallMs) -> Option<(WillRules, u64)> {
-    let tag = stored.0 % KIND;
+fn with_listener(stored: WallMs, listener: ListenerTag) -> WallMs {
+    WallMs(stored.0 + u64::from(listener.0) * LISTENER)
+}
+
+fn decode(stored: WallMs) -> Option<(WillRules, u64, ListenerTag)> {
+    let listener = ListenerTag(u8::try_from(stored.0 / LISTENER).ok()?);
+    let (stored, tag) = (WallMs(stored.0 % LISTENER), stored.0 % KIND);
     let all = [
         WillRules::Own,
         WillRules::Service,
@@ -48,24 +55,20 @@ fn decode(stored: WallMs) -> Option<(WillRules, u64)> {
         WillRules::ClusterUser(tag),
         WillRules::Denied,
     ];
-    all.into_iter().find(|rules| encode(*rules, tag) == stored).map(|rules| (rules, tag))
+    all.into_iter().find(|rules| encode(*rules, tag) == stored).map(|rules| (rules, tag, listener))
 }
 
 /// Ties a will from a backup or an archive to its username, because imported users get new incarnations.
 pub fn tie_to_username(will: &mut Arc<Message>) {
-    if let Some((WillRules::ClusterUser(_), _)) = will.expires_at.and_then(decode) {
-        Arc::make_mut(will).expires_at = Some(encode(WillRules::Listed, 0));
+    if let Some((WillRules::ClusterUser(_), _, listener)) = will.expires_at.and_then(decode) {
+        Arc::make_mut(will).expires_at = Some(with_listener(encode(WillRules::Listed, 0), listener));
     }
 }
 
 /// Permissions of the persistent sessions that are members of shared subscriptions. Each message needs them, and it
 /// takes long to find the access rules for a client.
 #[derive(Debug, Default)]
-pub(crate) struct StoredRights {
-    known: RwLock<Known>,
-    /// Whether another node has other rules in its files, and may allow what this node denies.
-    differ_elsewhere: AtomicBool,
-}
+pub(crate) struct StoredRights(RwLock<Known>);
 
 /// Puts the users, rules and bans in this node's replica into force, and returns whether it could.
 pub(crate) type AccessRefresh = OnceLock<Box<dyn Fn() -> bool + Send + Sync>>;
@@ -113,7 +116,8 @@ impl Node {
     /// Records in the will of a new connection what [`Self::may_publish_will`] needs to know about its client.
     pub(crate) fn record_will_rights(&self, client: &Principal, peer: &Peer, will: &mut PendingWill) {
         if let Some(rules) = self.access.will_rules(client, &will.message) {
-            Arc::make_mut(&mut will.message).expires_at = Some(encode(rules, name_tag(client)));
+            let stored = with_listener(encode(rules, name_tag(client)), self.access.listener_tag(client));
+            Arc::make_mut(&mut will.message).expires_at = Some(stored);
         }
         // A bridge has no address.
         will.address = Some(peer.addr.ip()).filter(|address| !address.is_unspecified());
@@ -126,10 +130,10 @@ impl Node {
     /// Returns the stored form of the rules for the will of a client that has re-authenticated. `is_allowed` tells
     /// whether its new permissions allow the will.
     pub(crate) fn renewed_will_rules(&self, client: &Principal, will: &Message, is_allowed: bool) -> Option<WallMs> {
-        let rules = self.access.will_rules(client, will)?;
+        let (rules, listener) = (self.access.will_rules(client, will)?, self.access.listener_tag(client));
         // Rules that deny the will on every node are kept, because an operator may change them.
-        let is_accurate = is_allowed || !self.access.allows_will(client, rules, will);
-        Some(encode(if is_accurate { rules } else { WillRules::Denied }, name_tag(client)))
+        let is_accurate = is_allowed || !self.access.allows_will(client, rules, listener, will);
+        Some(with_listener(encode(if is_accurate { rules } else { WillRules::Denied }, name_tag(client)), listener))
     }
 
     /// Returns whether a client may publish its will now. Its permissions may have changed since its CONNECT.
@@ -137,9 +141,9 @@ impl Node {
         let PendingWill { message: will, owner, certificates, address, .. } = will;
         let allows = |rights: &Permissions| rights.may_publish(&will.topic, will.qos, will.retain);
         let is_allowed = match will.expires_at.and_then(decode) {
-            Some((rules, tag)) => {
+            Some((rules, tag, listener)) => {
                 let names = self.will_authors(client, owner, rules, tag);
-                names.iter().any(|it| self.access.allows_will(it, rules, will)) && !self.are_banned(names)
+                names.iter().any(|it| self.access.allows_will(it, rules, listener, will)) && !self.are_banned(names)
             }
             None => self.stored_rights(client, owner).iter().any(allows) && !self.is_banned(client, owner),
         };
@@ -183,15 +187,6 @@ impl Node {
         })
     }
 
-    /// Sets whether another node has other rules in its files. Then only its connection decides what a client receives.
-    pub fn set_rules_differ(&self, differ: bool) {
-        self.rights.differ_elsewhere.store(differ, Ordering::Relaxed);
-    }
-
-    pub(crate) fn rules_differ(&self) -> bool {
-        self.rights.differ_elsewhere.load(Ordering::Relaxed)
-    }
-
     /// Returns false only if it is certain that a client with a persistent session may not receive messages of a topic.
     /// Otherwise the client's connection decides. A ban only delays messages, and if this node doesn't admit the
     /// client, another node may, now or later.
@@ -202,9 +197,6 @@ impl Node {
         incarnation: u64,
         topic: &TopicName,
     ) -> bool {
-        if self.rules_differ() {
-            return true;
-        }
         let id = ClientKey { tenant: tenant.clone(), client: client.clone() };
         let Some(session) = self.ownership(&id, incarnation) else { return true };
         let allows = |rights: &[Permissions]| rights.is_empty() || rights.iter().any(|it| it.may_receive(topic));
@@ -223,7 +215,7 @@ impl Node {
     fn check_receiver(&self, id: &ClientKey, session: &Ownership, check: impl Fn(&[Permissions]) -> bool) -> bool {
         let generation = self.access.generation_of_all();
         {
-            let known = self.rights.known.read();
+            let known = self.rights.0.read();
             if known.generation == generation
                 && let Some((owner, rules, rights)) = known.clients.get(id)
                 && (owner, *rules) == (&session.owner, session.rules)
@@ -241,7 +233,7 @@ impl Node {
         let rights = self.principals(id, &session.owner).into_iter().flat_map(of_name);
         let rights: Vec<_> = rights.filter(Permissions::may_connect).collect();
         let result = check(&rights);
-        let mut known = self.rights.known.write();
+        let mut known = self.rights.0.write();
         if known.generation != generation || known.clients.len() >= CLIENTS_MAX {
             *known = Known { generation, clients: HashMap::new() };
         }

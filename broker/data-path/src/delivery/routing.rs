@@ -220,9 +220,12 @@ fn record_choice(members: &mut ChosenMembers, picked: Option<&Picked>, subscribe
 
 impl Node {
     /// Returns whether a persistent session with a matching subscription gets a message. With rules of Mosquitto, a
-    /// client may subscribe to more than it may receive, and the other messages must not fill its queue.
+    /// client may subscribe to more than it may receive, and the other messages must not fill its queue. If the nodes
+    /// have different rules, only the client's connection can tell.
     fn may_get(&self, tenant: &TenantId, client: &ClientId, incarnation: u64, message: &Message) -> bool {
-        !self.access.accepts_wide_filters() || self.may_receive(tenant, client, incarnation, &message.topic)
+        !self.access.accepts_wide_filters()
+            || self.access.rules_differ()
+            || self.may_receive(tenant, client, incarnation, &message.topic)
     }
 
     /// Finds the receivers of `message`. `from` is the session of its publisher, if that is on this node.

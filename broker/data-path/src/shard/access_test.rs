@@ -157,6 +157,24 @@ async fn a_denied_message_of_a_shared_subscription_reaches_an_authorized_member_
 }
 
 #[tokio::test]
+async fn a_shared_subscription_prefers_authorized_members_while_the_nodes_have_different_rules() {
+    let cluster = Cluster::start(1).await;
+    set_rules(&cluster, "rules: [{deny: subscribe, clients: a, topics: jobs/b}, {allow: all, topics: 'jobs/#'}]");
+    let mut members = Vec::new();
+    for (id, qos) in [("a", QoS::AtMostOnce), ("b", QoS::AtLeastOnce)] {
+        let mut member = cluster.connect(0, persistent(Version::V5, id)).await;
+        member.subscribe("$share/group/jobs/#", qos).await;
+        members.push(member);
+    }
+    cluster.members[0].node.access.compare_with(&[[("another setup".to_owned(), String::new())].into()]);
+    let mut publisher = cluster.connect(0, clean(Version::V5, "publisher")).await;
+    for payload in ["1", "2", "3"] {
+        publisher.publish(publish("jobs/b", payload, QoS::AtLeastOnce, 1)).await;
+        assert_eq!(members[1].payload().await, payload);
+    }
+}
+
+#[tokio::test]
 async fn the_will_of_a_client_with_a_jwt_is_dropped_once_its_topic_is_denied() {
     let access = Access::open(AccessConfig::default()).unwrap().with_providers([Arc::new(Unlisted) as _]);
     let cluster = Cluster::start_with(1, RetainConfig::default(), access).await;

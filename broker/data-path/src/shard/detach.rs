@@ -178,7 +178,8 @@ impl Shard {
         let Some(client) = &conn.identity.principal else { return fate };
         let stored = Principal { accepted: None, ..client.clone() };
         let has_own_rules = conn.identity.session_rules(&self.node.access) == SessionRules::OfLogin;
-        if !has_own_rules && !self.node.rules_differ() && !self.node.access.of_stored(&stored).iter().any(allows) {
+        if !has_own_rules && !self.node.access.rules_differ() && !self.node.access.of_stored(&stored).iter().any(allows)
+        {
             return fate;
         }
         self.node.metrics.node().denied.inc(counters::denied_publish(retain));

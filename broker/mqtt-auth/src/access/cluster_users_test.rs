@@ -110,7 +110,7 @@ fn a_certificate_with_the_name_of_a_user_gets_no_will_past_the_rules_of_that_use
     node.files.config.providers.insert(0, ProviderSpec { name: "certificate".into(), options: json!({}) });
     node.set("bob", "b", Some(json!({"pub": ["open"]})));
     let (access, bob) = (node.files.open(), principal(Some("bob"), "c"));
-    let allows = |name| access.allows_will(&bob, WillRules::ClusterUser(0), &will_to(name));
+    let allows = |name| access.allows_will(&bob, WillRules::ClusterUser(0), ListenerTag::UNKNOWN, &will_to(name));
     assert_eq!(["open", "denied"].map(allows), [true, false]);
 }
 
@@ -247,7 +247,7 @@ async fn a_new_user_with_the_same_name_does_not_revive_the_clients_of_a_removed_
     assert!(node.set("bob", "newer", None) && !node.access.permissions(&new).may_connect());
 }
 
-fn will_to(name: &str) -> base_types::Message {
+pub(super) fn will_to(name: &str) -> base_types::Message {
     let (payload, properties) = Default::default();
     base_types::Message {
         topic: topic(name),
@@ -269,5 +269,8 @@ async fn the_rules_apply_to_the_will_of_a_removed_user_although_a_jwt_could_have
     let rules = access.will_rules(&Principal { accepted: Some(accepted), ..stored.clone() }, &will_to("open")).unwrap();
     files.write("users", &format!("bob:{}\n", hash_password(b"b", HashCost::minimal()).unwrap()));
     access.reload().unwrap();
-    assert_eq!(["open", "denied"].map(|name| access.allows_will(&stored, rules, &will_to(name))), [true, false]);
+    assert_eq!(
+        ["open", "denied"].map(|name| access.allows_will(&stored, rules, ListenerTag::UNKNOWN, &will_to(name))),
+        [true, false]
+    );
 }

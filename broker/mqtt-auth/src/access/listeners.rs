@@ -1,6 +1,6 @@
 //! Users and access rules of single listeners, which apply there instead of those of the node.
 
-use super::{Access, AccessError, open_providers, open_rules};
+use super::{Access, AccessError, Comparison, ListenerTag, open_providers, open_rules};
 use crate::certificate::Certificate;
 use crate::known_devices::KnownDevices;
 use crate::registry::Setup;
@@ -30,7 +30,8 @@ pub struct ListenerAccess {
 pub(super) struct Listener {
     /// Index in [`Access::listeners`].
     pub(super) index: usize,
-    name: String,
+    pub(super) name: String,
+    pub(super) tag: ListenerTag,
     pub(super) has_own_providers: bool,
     pub(super) has_own_rules: bool,
 }
@@ -40,6 +41,7 @@ impl Access {
     pub(super) fn add_listener(&mut self, config: ListenerAccess, setup: &Setup) -> Result<(), AccessError> {
         let listener = Listener {
             index: self.listeners.len(),
+            tag: ListenerTag::of(&config.name),
             name: config.name,
             has_own_providers: config.providers.is_some(),
             has_own_rules: config.acl_file.is_some(),
@@ -67,6 +69,8 @@ impl Access {
             fingerprints: Arc::clone(&self.fingerprints),
             listeners: Vec::new(),
             listener: Some(listener),
+            is_used: true,
+            comparison: Comparison::default(),
         });
         Ok(())
     }
@@ -101,6 +105,19 @@ impl Access {
         std::iter::once(self).chain(&self.listeners)
     }
 
+    /// Returns the listeners that a client may have used, among those that `fits` accepts. If this node has none with
+    /// `tag`, or none in use, the client is from another node, and the others are the best guess.
+    pub(super) fn candidates(&self, tag: ListenerTag, fits: impl Fn(&&Self) -> bool) -> Vec<&Self> {
+        let mut all: Vec<&Self> = self.everywhere().filter(fits).collect();
+        let (has_tag, is_used) = (|access: &&Self| access.tag() == tag, |access: &&Self| access.is_used);
+        if all.iter().any(has_tag) {
+            all.retain(has_tag);
+        } else if all.iter().any(is_used) {
+            all.retain(is_used);
+        }
+        all
+    }
+
     /// Returns the permissions of a client that is not connected. Its session doesn't tell which listener the client
     /// uses, so there is an entry for each listener at which it could log in. The client may do what any of them
     /// allows; when it connects again, only the rules of its listener decide.
@@ -128,20 +145,21 @@ impl Access {
             None => access.anonymous != Anonymous::Never || self.listeners.is_empty(),
         };
         let mut all = Vec::new();
-        for access in self.everywhere().filter(could_log_in) {
+        for access in self.candidates(ListenerTag::UNKNOWN, could_log_in) {
             all.push(permissions(access));
             all.extend(access.permissions_by_certificate(client));
         }
         all
     }
 
-    /// Returns whether the rules of a connected client have come with its login, so that its name doesn't tell them.
-    /// If it `may_renew` its token, the next one can bring such rules.
+    /// Returns whether the rules of a connected client have come with its login, so that its name doesn't tell them,
+    /// or with a listener that another node lacks. If it `may_renew` its token, the next one can bring such rules.
     #[must_use]
     pub fn has_rules_of_login(&self, client: &Principal, may_renew: bool) -> bool {
         let accepted = client.accepted.as_ref().filter(|it| may_renew || !matches!(it.rights, Rights::Node));
         let provider = accepted.and_then(|accepted| self.of(client).providers.get(accepted.provider?));
         provider.is_some_and(|(_, provider)| matches!(provider.standing(client), Standing::NoList))
+            || client.accepted.is_some() && self.of(client).is_missing_elsewhere()
     }
 
     /// Returns what a stored session may receive in addition to [`Self::of_stored`], because its client may have used a
@@ -158,7 +176,7 @@ impl Access {
             let shared = access.shared_rules()?.permissions(&Rights::Node, client, generation);
             Some(if may_have_rules { Permissions::as_granted(generation, shared.may_connect()) } else { shared })
         };
-        self.everywhere().filter(could_log_in).filter_map(permissions).collect()
+        self.candidates(ListenerTag::UNKNOWN, could_log_in).into_iter().filter_map(permissions).collect()
     }
 
     /// Returns whether a client's name is among the users of the cluster or of a file, at any listener.

@@ -1,5 +1,6 @@
 //! Tests of listeners with users and rules of their own.
 
+use super::cluster_users_test::will_to;
 use super::*;
 
 const READS: &str = "rules: [{allow: subscribe, topics: 'public/#'}]";
@@ -113,4 +114,63 @@ fn no_listener_restricts_the_stored_session_of_a_bridge() {
     let (node, lan) = (Files::new(&[("ann", "a")], Some(READS)), Files::new(&[("bob", "b")], Some(WRITES)));
     let stored = open(&node, &lan).of_stored(&principal(None, "$bridge/cloud"));
     assert!(stored.iter().any(|rights| rights.may_receive(&topic("sensors/1"))));
+}
+
+/// Opens a node without rules, whose listener `devices` allows only the topic `open`.
+fn with_listener(files: &Files, has_all_listeners: bool) -> Access {
+    files.write("devices.yml", "rules: [{allow: all, topics: open}]");
+    let acl_file = Some(files.path("devices.yml"));
+    let listeners = vec![ListenerAccess { name: "devices".into(), acl_file, ..ListenerAccess::default() }];
+    Access::open(AccessConfig { listeners, has_all_listeners, ..files.config.clone() }).unwrap()
+}
+
+async fn connected(access: &Access, listener: &str, user: Option<&str>) -> Principal {
+    enter(access, listener, &connect(user, "a", HERE)).await.unwrap()
+}
+
+#[tokio::test]
+async fn a_will_gets_the_rules_of_its_own_listener() {
+    let files = Files::new(&[("ann", "a")], None);
+    let (access, will) = (with_listener(&files, false), will_to("denied"));
+    for user in [Some("ann"), None] {
+        for (listener, is_allowed) in [("devices", false), ("tcp", true)] {
+            let client = connected(&access, listener, user).await;
+            let (rules, tag) = (access.will_rules(&client, &will).unwrap(), access.listener_tag(&client));
+            assert_eq!(access.allows_will(&principal(user, "c"), rules, tag, &will), is_allowed, "{user:?} {listener}");
+            assert!(access.allows_will(&principal(user, "c"), rules, tag, &will_to("open")));
+        }
+    }
+}
+
+#[test]
+fn settings_that_no_listener_uses_allow_a_session_nothing() {
+    let files = Files::new(&[("ann", "a")], None);
+    let receives = |access: Access| {
+        access.by_name(&principal(Some("ann"), "c")).iter().any(|rights| rights.may_receive(&topic("denied")))
+    };
+    assert_eq!([true, false].map(|has_all| receives(with_listener(&files, has_all))), [false, true]);
+}
+
+#[tokio::test]
+async fn a_session_depends_on_its_connection_if_another_node_lacks_its_listener() {
+    let files = Files::new(&[("ann", "a")], None);
+    let (here, there) = (with_listener(&files, false), files.open());
+    here.compare_with(&[there.rules_by_setup()]);
+    there.compare_with(&[here.rules_by_setup()]);
+    assert!(there.rules_differ());
+    assert!(here.has_rules_of_login(&connected(&here, "devices", Some("ann")).await, false));
+    assert!(!here.has_rules_of_login(&connected(&here, "tcp", Some("ann")).await, false));
+}
+
+#[tokio::test]
+async fn an_edit_that_has_not_reached_all_nodes_leaves_no_trace_in_sessions() {
+    let files = Files::new(&[("ann", "a")], Some("rules: [{allow: all, topics: a}]"));
+    let (here, there) = (files.open(), files.open());
+    files.write("acl.yml", "rules: [{allow: all, topics: b}]");
+    for (reloaded, differ) in [(&here, true), (&there, false)] {
+        reloaded.reload().unwrap();
+        here.compare_with(&[there.rules_by_setup()]);
+        assert_eq!(here.rules_differ(), differ);
+        assert!(!here.has_rules_of_login(&connected(&here, "tcp", Some("ann")).await, false));
+    }
 }

@@ -1,4 +1,4 @@
-//! Authorizes the wills of authenticated clients. A username doesn't tell which provider accepted the client, so the
+//! Authorizes wills. A username doesn't tell which provider accepted the client, so the
 //! rules that apply are determined at each login and stored with the will.
 
 use super::Access;
@@ -26,6 +26,21 @@ pub enum WillRules {
     Denied,
 }
 
+/// Hash of the name of the listener that has accepted a will. It is stored, so it must never change.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ListenerTag(pub u8);
+
+impl ListenerTag {
+    /// The will does not tell, or all listeners of its node have the same users and rules.
+    pub const UNKNOWN: Self = Self(0);
+    const OF_NODE: Self = Self(1);
+
+    pub(super) fn of(name: &str) -> Self {
+        let hash = ring::digest::digest(&ring::digest::SHA256, name.as_bytes());
+        Self(hash.as_ref().iter().copied().find(|byte| *byte > Self::OF_NODE.0).unwrap_or(u8::MAX))
+    }
+}
+
 fn has_no_list((name, provider): &(String, Arc<dyn Provider>), client: &Principal) -> bool {
     match provider.standing(client) {
         Standing::NoList => true,
@@ -39,11 +54,24 @@ fn allows(permissions: &Permissions, will: &Message) -> bool {
 }
 
 impl Access {
+    /// Returns the listener of a connected client, for [`Self::allows_will`].
+    #[must_use]
+    pub fn listener_tag(&self, client: &Principal) -> ListenerTag {
+        if self.listeners.is_empty() { ListenerTag::UNKNOWN } else { self.of(client).tag() }
+    }
+
+    pub(super) fn tag(&self) -> ListenerTag {
+        self.listener.as_ref().map_or(ListenerTag::OF_NODE, |listener| listener.tag)
+    }
+
     /// Returns the rules for the will of a connected client, or `None` if [`Self::of_stored`] can find them later.
     #[must_use]
     pub fn will_rules(&self, client: &Principal, will: &Message) -> Option<WillRules> {
         let accepted = client.accepted.as_ref()?;
         let access = self.of(client);
+        if client.user.is_none() && !self.listeners.is_empty() {
+            return Some(WillRules::Shared);
+        }
         if !has_no_list(access.providers.get(accepted.provider?)?, client) {
             let incarnation = accepted.user.as_ref().and_then(|user| user.incarnation());
             return Some(incarnation.map_or(WillRules::Listed, WillRules::ClusterUser));
@@ -59,23 +87,29 @@ impl Access {
         })
     }
 
-    /// Returns whether `rules` now allow a will, at any listener that its client may have used.
+    /// Returns whether `rules` now allow a will at `listener`, or else at any listener that its client may have used.
     #[must_use]
-    pub fn allows_will(&self, client: &Principal, rules: WillRules, will: &Message) -> bool {
+    pub fn allows_will(&self, client: &Principal, rules: WillRules, listener: ListenerTag, will: &Message) -> bool {
+        let unlisted = || self.unlisted_rules(client, listener);
+        let allows_at = |access: &Self| allows(&access.permissions_here(client), will);
         match rules {
             WillRules::Denied => false,
-            WillRules::Own => self.at_any_unlisted(client, |shared| shared.refusal(&Rights::Node, client).is_none()),
+            WillRules::Own => unlisted().any(|shared| shared.refusal(&Rights::Node, client).is_none()),
             WillRules::Service => {
-                self.at_any_unlisted(client, |shared| allows(&shared.beside_service(client, self.generation()), will))
+                unlisted().any(|shared| allows(&shared.beside_service(client, self.generation()), will))
             }
-            WillRules::Shared => self.at_any_unlisted(client, |shared| {
-                allows(&shared.permissions(&Rights::Node, client, self.generation()), will)
-            }),
+            WillRules::Shared if client.user.is_none() => {
+                let accepts = |access: &&Self| access.accepts_anonymous() || access.listener.is_none();
+                self.candidates(listener, accepts).into_iter().any(allows_at)
+            }
+            WillRules::Shared => {
+                unlisted().any(|shared| allows(&shared.permissions(&Rights::Node, client, self.generation()), will))
+            }
             // The client has used a password, so what a certificate or a JWT with its name could do plays no part.
             WillRules::Listed | WillRules::ClusterUser(_) if self.is_listed(client) => {
                 let lists =
                     |access: &&Self| access.names_clients() && matches!(access.standing(client), Standing::Listed(_));
-                self.everywhere().filter(lists).any(|access| allows(&access.permissions_here(client), will))
+                self.candidates(listener, lists).into_iter().any(allows_at)
             }
             WillRules::Listed | WillRules::ClusterUser(_) => {
                 // If the user was removed, no JWT or service has authorized the will.
@@ -90,15 +124,15 @@ impl Access {
         client.user.as_ref().and_then(|user| self.cluster_users.incarnation(&client.tenant, user)) == Some(incarnation)
     }
 
-    /// Returns whether `allows` accepts the rules of any listener at which a client can log in without being listed.
-    fn at_any_unlisted(&self, client: &Principal, allows: impl Fn(SharedRules) -> bool) -> bool {
+    /// Returns the rules of the listeners at which a client may have logged in without being listed.
+    fn unlisted_rules(&self, client: &Principal, listener: ListenerTag) -> impl Iterator<Item = SharedRules> {
         let could_log_in = |access: &&Self| access.providers.iter().any(|provider| has_no_list(provider, client));
-        let mut listeners: Vec<&Self> = self.everywhere().filter(could_log_in).collect();
+        let mut listeners = self.candidates(listener, could_log_in);
         // The provider may be configured only on the client's node.
         if listeners.is_empty() {
             listeners.push(self);
         }
-        listeners.into_iter().filter_map(Self::shared_rules).any(allows)
+        listeners.into_iter().filter_map(Self::shared_rules)
     }
 
     /// Returns the permissions that the cluster's rules and the rules file give a client.

@@ -50,11 +50,14 @@ impl Node {
         if group.inboxes.is_empty() && nodes.is_empty() {
             return pick_live();
         }
-        // If all members are locked out, one of them keeps the message until it may connect again.
+        // If all members are locked out, one of them keeps the message until it may connect again. If this
+        // node denies it to all of them, their own nodes may have other rules.
         let pick_banned = || {
             let allowed =
                 group.inboxes.iter().filter(|it| self.may_receive(tenant, &it.client, it.incarnation, &message.topic));
+            let denied = group.inboxes.iter().filter(|_| self.access.rules_differ());
             self.pick_ordered(allowed, publisher_of(message), &[], || None)
+                .or_else(|| self.pick_ordered(denied, publisher_of(message), &[], || None))
         };
         if shared.mode == SharedMode::Ordered {
             let inboxes = group.inboxes.iter().filter(may_receive);
