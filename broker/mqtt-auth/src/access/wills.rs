@@ -1,5 +1,5 @@
-//! Authorizes wills. A username doesn't tell which provider accepted the client, so the
-//! rules that apply are determined at each login and stored with the will.
+//! Authorizes wills. A username doesn't tell which provider and listener accepted the client, so the rules that
+//! apply are determined at each login and stored with the will.
 
 use super::Access;
 use super::cluster_rules::SharedRules;

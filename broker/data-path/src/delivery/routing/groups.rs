@@ -50,8 +50,8 @@ impl Node {
         if group.inboxes.is_empty() && nodes.is_empty() {
             return pick_live();
         }
-        // If all members are locked out, one of them keeps the message until it may connect again. If this
-        // node denies it to all of them, their own nodes may have other rules.
+        // If all members are locked out, one of them keeps the message until it may connect again. If this node
+        // denies it to all of them, their own nodes may have other rules.
         let pick_banned = || {
             let allowed =
                 group.inboxes.iter().filter(|it| self.may_receive(tenant, &it.client, it.incarnation, &message.topic));
