@@ -26,7 +26,7 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 /// The tables besides the users, each with its name in gossip and the number of rows that older releases accept.
@@ -38,7 +38,7 @@ const SETTINGS: [(Table, &str, usize); 4] = [
 ];
 /// Maximum number of users in one call to another node.
 const USERS_PER_CALL: usize = 1000;
-/// Maximum wait for the rows of a majority before a change, and the pause between two attempts.
+/// Time for which a change tries to fetch the rows of a majority, and the pause between two attempts.
 const CATCH_UP_WAIT: Duration = Duration::from_secs(5);
 const CATCH_UP_PAUSE: Duration = Duration::from_millis(100);
 
@@ -249,20 +249,18 @@ impl Interim for Gossiped {
 
     async fn catch_up(&self) -> bool {
         let Some(status) = &self.status else { return true };
-        let compared = async {
-            while !self.is_excluded() {
-                let fetch = async |node| status.cluster.fetch_facts(&*status.rpc, node).await.then_some(node);
-                let nodes = join_all(self.users.fetch_from_all().await.into_iter().map(fetch)).await;
-                join_all(self.settings.iter().map(|(_, settings)| settings.catch_up())).await;
-                self.show_changes();
-                if self.has_majority(|node| nodes.contains(&Some(node))) {
-                    return true;
-                }
-                sleep(CATCH_UP_PAUSE).await;
+        let until = Instant::now() + CATCH_UP_WAIT;
+        while !self.is_excluded() && Instant::now() < until {
+            let fetch = async |node| status.cluster.fetch_facts(&*status.rpc, node).await.then_some(node);
+            let nodes = join_all(self.users.fetch_from_all().await.into_iter().map(fetch)).await;
+            join_all(self.settings.iter().map(|(_, settings)| settings.catch_up())).await;
+            self.show_changes();
+            if self.has_majority(|node| nodes.contains(&Some(node))) {
+                return true;
             }
-            false
-        };
-        timeout(CATCH_UP_WAIT, compared).await.unwrap_or(false)
+            sleep(CATCH_UP_PAUSE).await;
+        }
+        false
     }
 
     fn can_confirm(&self, rows: &[InterimWrite], by: Confirmers) -> bool {

@@ -233,7 +233,7 @@ impl Store {
     ) -> Result<Result<(T, Outcome), E>, ChangeError> {
         let turn = self.take_turn().await;
         for _ in 0..ATTEMPTS {
-            let route = self.route().await;
+            let route = self.route(&turn).await;
             let draft = |tables: Tables<'_>| {
                 let mut draft = Draft::new(tables, &self.view, self.next_id(tables)?, self.clock.wall(), author);
                 let planned = plan(&mut draft);
@@ -256,7 +256,7 @@ impl Store {
         Err(ChangeError::Contended)
     }
 
-    async fn route(&self) -> Route {
+    async fn route(&self, turn: &Turn) -> Route {
         // A change must not overtake the pending ones.
         if !self.queue.borrow().changes.is_empty() {
             return Route::Queue;
@@ -265,7 +265,7 @@ impl Store {
         let has_quorum = self.catch_up_within(if is_cut_off { SHORT_QUORUM_WAIT } else { QUORUM_WAIT }).await;
         let interim = self.interim.lock().clone();
         if let Some(interim) = interim.filter(|interim| !interim.is_frozen() && self.view.head().is_none()) {
-            let has_quorum = has_quorum && interim.catch_up().await;
+            let has_quorum = has_quorum && catch_up_interim(turn, &interim).await;
             return Route::Interim { interim, has_quorum };
         }
         let imported = async {
@@ -423,6 +423,16 @@ impl Store {
         let reply = timeout(QUORUM_WAIT, reply).await.map_err(|_| MutateError::Unknown)??;
         postcard::from_bytes(&reply).map_err(|_| MutateError::Unknown)
     }
+}
+
+/// Runs [`Interim::catch_up`] to its end even if the caller is cancelled, because it writes files.
+async fn catch_up_interim(turn: &Turn, interim: &Arc<dyn Interim>) -> bool {
+    let (turn, interim) = (Arc::clone(turn), Arc::clone(interim));
+    let caught_up = base_task::critical("fetch of interim rows").spawn(async move {
+        let _turn = turn;
+        interim.catch_up().await
+    });
+    caught_up.await.unwrap_or(false)
 }
 
 /// Returns whether a change that the range has not committed becomes pending.
