@@ -283,28 +283,31 @@ pub(super) fn revoke_at(site: &mut Site<'_>, node: usize) -> io::Result<()> {
 /// Removes users at one node while another one keeps editing them. No edit may undo a committed removal.
 pub(super) fn remove_during_edits(site: &mut Site<'_>, removes: usize, edits: usize) -> io::Result<()> {
     let (here, there, prefix) = (site.cluster.api(removes), site.cluster.api(edits), site.fresh_name());
+    let mut has_removed = false;
     for number in 0..100 {
         let name = format!("{prefix}-edited-{number}");
         let user = json!({"name": name, "password": PASSWORD, "isRandom": true});
-        let has_returned = site.beside_clients(TIMEOUT, move || {
+        let (is_removed, is_back) = site.beside_clients(TIMEOUT, move || {
             let (path, is_done) = (format!("/api/v1/users/{name}"), AtomicBool::new(false));
             let is_removed = request(here, "POST /api/v1/users", &user).is_ok()
                 && thread::scope(|scope| {
                     scope.spawn(|| {
                         while request(there, "PUT /api/v1/users", &user).is_ok() && !is_done.load(Ordering::Relaxed) {}
                     });
+                    // Each removal meets another phase of an edit.
                     thread::sleep(Duration::from_millis(number % 20));
                     let removal = request(here, &format!("DELETE {path}?requireCommit=true"), &Value::Null);
                     is_done.store(true, Ordering::Relaxed);
                     removal.is_ok()
                 });
-            is_removed && request(there, &format!("GET {path}"), &Value::Null).is_ok()
+            (is_removed, request(there, &format!("GET {path}"), &Value::Null).is_ok())
         })?;
-        if has_returned {
+        has_removed |= is_removed;
+        if is_removed && is_back {
             site.load.report(Breach::Access, format!("an edit at host {} undoes the removal of a user", edits + 1));
         }
     }
-    site.turn()
+    if has_removed { site.turn() } else { Err(io::Error::other(format!("host {} commits no removal", removes + 1))) }
 }
 
 /// Checks that no running node keeps contradicting a confirmed entry. An unclear response admits nobody, so it passes.
