@@ -72,13 +72,7 @@ impl Facts {
     /// run of the node in the list and to earlier ones, and no longer after a restart of the node.
     #[must_use]
     pub fn evicted(&self) -> Vec<NodeRun> {
-        let mut evicted = BTreeSet::new();
-        for told in self.iter().filter_map(|facts| facts.get(EVICTED)) {
-            let mut r = Reader::new(Bytes::clone(told));
-            while let (Ok(node), Ok(incarnation)) = (r.u64(), r.u64()) {
-                evicted.insert(NodeRun { node: NodeId(node), incarnation: Incarnation(incarnation) });
-            }
-        }
+        let evicted: BTreeSet<_> = self.iter().flat_map(NodeFacts::evicted).collect();
         evicted.into_iter().collect()
     }
 
@@ -272,6 +266,14 @@ impl FactBook {
 }
 
 impl NodeFacts {
+    /// Iterates over the processes that this node reports as evicted.
+    pub(crate) fn evicted(&self) -> impl Iterator<Item = NodeRun> + use<> {
+        let mut r = Reader::new(self.get(EVICTED).cloned().unwrap_or_default());
+        std::iter::from_fn(move || {
+            Some(NodeRun { node: NodeId(r.u64().ok()?), incarnation: Incarnation(r.u64().ok()?) })
+        })
+    }
+
     fn have(&self) -> Have {
         Have { run: self.run, upto: self.upto }
     }

@@ -408,6 +408,23 @@ async fn an_eviction_holds_everywhere_also_for_who_comes_later() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn an_evicted_node_without_gossip_packets_learns_of_it_once_it_can_be_called() {
+    let world = World::default();
+    let nodes = world.cluster(3).await;
+    world.cut(1, 3);
+    world.cut(2, 3);
+    nodes[2].until(30, "node 3 is alone", |node| node.live() == [3].into()).await;
+    nodes[0].until(30, "node 3 is dead", |node| node.live() == [1, 2].into()).await;
+    nodes[0].cluster.evict(NodeId(3)).await.unwrap();
+    nodes[2].cluster.publish("k", "v").unwrap();
+    tokio::time::sleep(Duration::from_secs(30)).await;
+    world.0.hub.heal();
+    nodes[2].until(4, "node 3 knows", |node| node.cluster.problems() == [Problem::Evicted]).await;
+    tokio::time::sleep(Duration::from_secs(30)).await;
+    assert_eq!(nodes[0].fact(3, "k"), None, "an evicted node changes nothing in the cluster");
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_node_that_nobody_can_call_says_so() {
     let world = World::default();
     let nodes = world.cluster(3).await;

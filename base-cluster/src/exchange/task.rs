@@ -1,9 +1,9 @@
 //! Task that keeps the values that nodes share by gossip up to date. It sends the values of this node to all peers.
 //! Each second, it compares its copy of all nodes' values with the copy of one peer. It also checks by pings whether
-//! the peers answer calls.
+//! the peers answer calls, and notifies evicted nodes.
 
 use super::{COMPARE, Exchange, PING, SEND, begin};
-use crate::facts::{Delta, Have, put_list};
+use crate::facts::{Delta, Have, NodeFacts, put_list};
 use crate::links::Links;
 use crate::member::{MemberState, Members};
 use base_rpc::{Lane, Mesh, Service};
@@ -26,6 +26,8 @@ enum Done {
     Sent(NodeRun, Option<u64>),
     Compared,
     Pinged(NodeRun, Option<u8>),
+    /// Whether an evicted process now has this node's shared values, which list the eviction.
+    Notified(NodeRun, bool),
 }
 
 const EVERY: Duration = Duration::from_secs(1);
@@ -64,6 +66,8 @@ pub(crate) struct Task<L: ?Sized> {
     comparing: u32,
     /// Nodes that share values but are not in the list of members, each with the time at which this was noticed.
     non_members: BTreeMap<NodeId, Instant>,
+    /// Evicted processes that have been notified, or are being notified.
+    notified: BTreeSet<NodeRun>,
 }
 
 impl Exchange {
@@ -88,6 +92,35 @@ impl Exchange {
         let (theirs, deltas) = self.decode(node, call, |r| Ok((Have::get_list(r)?, Delta::get_list(r)?)))?;
         Some((theirs, self.learn(deltas)))
     }
+
+    /// Sends some of this node's values. Returns the last change that `node` has afterwards.
+    async fn send(&self, mesh: &(impl Mesh + ?Sized), node: NodeId, own: Vec<Delta>) -> Option<u64> {
+        let mut body = begin(SEND);
+        put_list(&own, &mut body, Delta::put);
+        let call = mesh.call(node, Lane::Bulk, Service::FACTS, body.freeze(), DEADLINE).await;
+        let haves = self.decode(node, call, Have::get_list)?;
+        haves.into_iter().find(|have| have.run == self.me).map(|have| have.upto)
+    }
+
+    /// Sends all of this node's values, and takes none in return. Returns whether `node` has got them.
+    async fn send_all(&self, mesh: &(impl Mesh + ?Sized), node: NodeId) -> bool {
+        // The node is usually down, and a ping is cheap.
+        if mesh.call(node, Lane::Raft, Service::FACTS, begin(PING).freeze(), PING_DEADLINE).await.is_err() {
+            return false;
+        }
+        let mut has = None;
+        for _ in 0..ROUNDS {
+            let lacking = self.book.lock().own_since(has);
+            if lacking.is_empty() {
+                return true;
+            }
+            has = self.send(mesh, node, lacking).await;
+            if has.is_none() {
+                break;
+            }
+        }
+        false
+    }
 }
 
 impl<L: Links + ?Sized> Task<L> {
@@ -107,6 +140,7 @@ impl<L: Links + ?Sized> Task<L> {
             calls,
             comparing: 0,
             non_members: BTreeMap::new(),
+            notified: BTreeSet::new(),
         }
     }
 
@@ -174,7 +208,25 @@ impl<L: Links + ?Sized> Task<L> {
             self.ping(peer);
         }
         self.send_to_all();
+        self.notify_evicted();
         self.forget();
+    }
+
+    /// Tells evicted processes of their eviction. One that gets no gossip packets would otherwise keep serving clients.
+    fn notify_evicted(&mut self) {
+        let (members, facts) = (Arc::clone(&self.members.borrow()), Arc::clone(&self.exchange.facts.borrow()));
+        let is_member = |run: &NodeRun| members.get(run.node).is_some_and(|member| member.run == *run);
+        self.notified.retain(is_member);
+        if !members.get(members.me).is_some_and(|me| me.state.is_live()) {
+            return;
+        }
+        for run in facts.of(members.me).into_iter().flat_map(NodeFacts::evicted).filter(is_member) {
+            if self.notified.insert(run) {
+                let (exchange, links) = (Arc::clone(&self.exchange), Arc::clone(&self.links));
+                self.calls
+                    .push(Box::pin(async move { Done::Notified(run, exchange.send_all(&*links, run.node).await) }));
+            }
+        }
     }
 
     fn send_to_all(&mut self) {
@@ -192,15 +244,8 @@ impl<L: Links + ?Sized> Task<L> {
             return;
         }
         peer.is_sending = true;
-        let mut body = begin(SEND);
-        put_list(&lacking, &mut body, Delta::put);
-        let call = self.links.call(node, Lane::Bulk, Service::FACTS, body.freeze(), DEADLINE);
-        let exchange = Arc::clone(&self.exchange);
-        self.calls.push(Box::pin(async move {
-            let haves = exchange.decode(node, call.await, Have::get_list);
-            let has = haves.and_then(|haves| haves.into_iter().find(|have| have.run == exchange.me));
-            Done::Sent(run, has.map(|have| have.upto))
-        }));
+        let (exchange, links) = (Arc::clone(&self.exchange), Arc::clone(&self.links));
+        self.calls.push(Box::pin(async move { Done::Sent(run, exchange.send(&*links, node, lacking).await) }));
     }
 
     /// Compares this node's copy of all shared values with the copy of a peer. Each node sends the values that the
@@ -245,6 +290,8 @@ impl<L: Links + ?Sized> Task<L> {
     fn on_done(&mut self, done: Done) {
         match done {
             Done::Compared => self.comparing -= 1,
+            Done::Notified(_, true) => {}
+            Done::Notified(run, false) => _ = self.notified.remove(&run),
             Done::Sent(run, has) => {
                 let Some(peer) = self.peers.get_mut(&run.node).filter(|peer| peer.run == run) else { return };
                 peer.is_sending = false;
