@@ -15,8 +15,8 @@ pub(crate) enum FileError {
     Unreadable { path: PathBuf, error: io::Error },
     #[error(
         "the file {} is damaged, and without it this node could admit banned or removed clients. Replace it with the \
-         same file from another node of this cluster. If no node has it, delete it, and then review the users, \
-         tokens, bans, tenants and bridges",
+         same file from a current member of this cluster, not from an evicted node. If no member has it, delete it, \
+         and then review the users, tokens, bans, tenants and bridges",
         .0.display()
     )]
     DamagedRows(PathBuf),
