@@ -81,29 +81,15 @@ impl UserSource for Source {
 mod tests {
     use super::super::gossiped::user_row;
     use super::*;
-    use base_kv_api::testing::MemRange;
-    use base_kv_api::{ApplyCx, Coproc, KvError, KvRead, KvSpace};
+    use base_kv_api::testing::{Inert, MemRange};
     use base_types::{ManualClock, NodeId, WallMs};
-    use bytes::Bytes;
     use metadata_store::{Author, Draft, MetadataCoproc, Store};
     use serde_json::json;
-
-    struct NoRoutes;
-
-    impl Coproc for NoRoutes {
-        fn mutate(&mut self, _: &ApplyCx, _: &Bytes, _: &mut dyn KvSpace) -> Result<Bytes, KvError> {
-            Ok(Bytes::new())
-        }
-
-        fn reset(&mut self, _: &dyn KvRead) -> Result<(), KvError> {
-            Ok(())
-        }
-    }
 
     #[tokio::test]
     async fn a_gossiped_user_keeps_its_incarnation_through_the_import_until_it_is_removed() {
         let (clock, directory) = (Arc::new(ManualClock::new(WallMs(1_000_000))), tempfile::tempdir().unwrap());
-        let (coproc, feed) = MetadataCoproc::new(NoRoutes);
+        let (coproc, feed) = MetadataCoproc::new(Inert);
         let range = Arc::new(MemRange::new(coproc, clock.clone()).unwrap());
         let store = Store::open(range, feed, NodeId(1), clock, directory.path());
         let (tenant, source) = (TenantId::default(), Source(Arc::downgrade(store.view())));

@@ -391,28 +391,14 @@ impl TenantSettings {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use base_kv_api::testing::MemGroup;
-    use base_kv_api::{ApplyCx, Coproc, KvRead, KvSpace};
+    use base_kv_api::testing::{Inert, MemGroup};
     use base_types::{ManualClock, NodeId};
-    use bytes::Bytes;
     use metadata_store::{Author, MetadataCoproc};
-
-    struct NoRoutes;
-
-    impl Coproc for NoRoutes {
-        fn mutate(&mut self, _: &ApplyCx, _: &Bytes, _: &mut dyn KvSpace) -> Result<Bytes, KvError> {
-            Ok(Bytes::new())
-        }
-
-        fn reset(&mut self, _: &dyn KvRead) -> Result<(), KvError> {
-            Ok(())
-        }
-    }
 
     #[tokio::test(start_paused = true)]
     async fn creating_a_tenant_enables_a_deleted_one_but_no_disabled_one() {
         let (clock, directory) = (Arc::new(ManualClock::new(WallMs(1_000_000))), tempfile::tempdir().unwrap());
-        let [(first, first_feed), (second, second_feed)] = [NoRoutes, NoRoutes].map(MetadataCoproc::new);
+        let [(first, first_feed), (second, second_feed)] = [Inert, Inert].map(MetadataCoproc::new);
         let group = MemGroup::new([first, second], clock.clone()).unwrap();
         let leader = Store::open(Arc::new(group.on(0)), first_feed, NodeId(1), clock.clone(), directory.path());
         let cut_off = Store::open(Arc::new(group.on(1)), second_feed, NodeId(2), clock, directory.path());
@@ -454,7 +440,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn creating_a_tenant_is_refused_while_the_configuration_file_disables_it() {
         let (clock, directory) = (Arc::new(ManualClock::new(WallMs(1_000_000))), tempfile::tempdir().unwrap());
-        let (coproc, feed) = MetadataCoproc::new(NoRoutes);
+        let (coproc, feed) = MetadataCoproc::new(Inert);
         let group = MemGroup::new([coproc], clock.clone()).unwrap();
         let store = Store::open(Arc::new(group.on(0)), feed, NodeId(1), clock, directory.path());
         store.import().await.unwrap();

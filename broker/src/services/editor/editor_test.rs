@@ -5,8 +5,7 @@ use crate::services::deleted_data;
 use crate::services::deletions::{Deletions, latest_deletion};
 use crate::services::recheck;
 use crate::services::tenants::{begin_deletion, confirm_deletion, finish_deletion};
-use base_kv_api::testing::MemGroup;
-use base_kv_api::{ApplyCx, Coproc, KvError, KvRead, KvSpace};
+use base_kv_api::testing::{Inert, MemGroup};
 use base_rpc::{MemHub, Mesh, Reply, Service};
 use base_types::{Incarnation, ManualClock, NodeId, NodeRun, WallMs};
 use bytes::Bytes;
@@ -15,18 +14,6 @@ use management::Question;
 use metadata_store::{MetadataCoproc, Row};
 use std::sync::Arc;
 use tempfile::TempDir;
-
-struct NoRoutes;
-
-impl Coproc for NoRoutes {
-    fn mutate(&mut self, _: &ApplyCx, _: &Bytes, _: &mut dyn KvSpace) -> Result<Bytes, KvError> {
-        Ok(Bytes::new())
-    }
-
-    fn reset(&mut self, _: &dyn KvRead) -> Result<(), KvError> {
-        Ok(())
-    }
-}
 
 /// Two nodes. `cut_off` has no quorum from the first commit of `leader` until [`Self::heal`].
 struct Partition {
@@ -39,7 +26,7 @@ struct Partition {
 impl Partition {
     async fn new() -> Self {
         let (clock, directory) = (Arc::new(ManualClock::new(WallMs(1_000_000))), tempfile::tempdir().unwrap());
-        let [(first, first_feed), (second, second_feed)] = [NoRoutes, NoRoutes].map(MetadataCoproc::new);
+        let [(first, first_feed), (second, second_feed)] = [Inert, Inert].map(MetadataCoproc::new);
         let group = MemGroup::new([first, second], clock.clone()).unwrap();
         // Only the cut-off node writes to the directory.
         let leader = Store::open(Arc::new(group.on(0)), first_feed, NodeId(1), clock.clone(), directory.path());
@@ -499,7 +486,7 @@ async fn a_deletion_spares_a_later_tenant_that_is_disabled_until_that_is_deleted
 #[tokio::test(start_paused = true)]
 async fn a_deletion_needs_no_record_while_a_node_may_run_an_older_release() {
     let (clock, directory) = (Arc::new(ManualClock::new(WallMs(1_000_000))), tempfile::tempdir().unwrap());
-    let (coproc, feed) = MetadataCoproc::new(NoRoutes);
+    let (coproc, feed) = MetadataCoproc::new(Inert);
     let group = MemGroup::new([coproc], clock.clone()).unwrap();
     let store = Store::open(Arc::new(group.on(0)), feed, NodeId(1), clock, directory.path());
     assert!(is_conflict(&confirm_deletion(&store, &acme()).await));
