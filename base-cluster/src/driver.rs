@@ -336,8 +336,14 @@ impl<S: Datagrams, L: Links + ?Sized> Driver<S, L> {
             return Err(EvictError::Myself);
         }
         let run = members.get(node).ok_or(EvictError::Unknown(node))?.run;
-        self.swim.on_evicted(Instant::now(), &[run]);
+        self.on_evicted(&[run]);
         Ok(())
+    }
+
+    fn on_evicted(&mut self, runs: &[NodeRun]) {
+        self.swim.on_evicted(Instant::now(), runs);
+        // The list of members does not change if a node is dead already.
+        self.pass_on_evictions();
     }
 
     fn pass_on_evictions(&mut self) {
@@ -357,7 +363,7 @@ impl<S: Datagrams, L: Links + ?Sized> Driver<S, L> {
 
     fn on_facts(&mut self) {
         let evicted = self.exchange.facts().borrow().evicted();
-        self.swim.on_evicted(Instant::now(), &evicted);
+        self.on_evicted(&evicted);
         self.show_joined();
     }
 
