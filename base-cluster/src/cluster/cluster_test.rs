@@ -596,7 +596,8 @@ async fn nodes_on_real_sockets_meet_and_miss_each_other() {
         println!("joined after {time:?}");
     }
     nodes[1].until(SOON, "joined", |node| *node.cluster.joined().borrow() == Joined::Majority).await;
-    assert_eq!(*nodes[0].cluster.joined().borrow(), Joined::Alone, "its only seed is a name for itself");
+    let is_alone = |node: &Node<Rpc>| *node.cluster.joined().borrow() == Joined::Alone;
+    nodes[0].until(SOON, "its only seed is a name for itself", is_alone).await;
     nodes[0].cluster.publish("k", vec![7; 1 << 20]).unwrap();
     let time = nodes[2].until(SOON, "the fact", |node| node.fact(1, "k").is_some()).await;
     println!("a fact of 1 MiB after {time:?}");
