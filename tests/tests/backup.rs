@@ -993,8 +993,9 @@ fn the_restored_queue_of_a_bridge_stays_when_another_tenants_bridge_with_its_nam
 }
 
 #[test]
-fn a_backup_that_omits_the_cluster_acl_says_so() -> io::Result<()> {
-    let node = Node::start_default()?;
+fn a_backup_or_restore_that_omits_the_cluster_acl_says_so() -> io::Result<()> {
+    let node =
+        Node::start(NodeSetup { top: "auth: { providers: [clusterUsers] }\n".to_owned(), ..NodeSetup::default() })?;
     let warns = |file: &str, options: &[&str]| {
         let text = run(&node, &[&["backup", "create", file][..], options].concat());
         text.map(|text| text.contains("omits the cluster ACL"))
@@ -1004,6 +1005,10 @@ fn a_backup_that_omits_the_cluster_acl_says_so() -> io::Result<()> {
     run(&node, &["acl", "set", "rules.yml", "--require-commit"])?;
     assert!(warns("acme", &["--tenant", "acme"])?);
     assert!(!warns("default", &["--tenant", "default"])? && !warns("whole", &[])?);
+    run(&node, &["user", "add", "--generate", "ann"])?;
+    run(&node, &["backup", "create", "users"])?;
+    assert!(run(&node, &["restore", "users", "--tenant", "default"])?.contains("ACL in the backup was not restored"));
+    assert!(!run(&node, &["restore", "users", "--only", "users", "--only", "acl"])?.contains("not restored"));
 
     // Release 0.3.0 asks for no format.
     let is_logged = || node.log().contains("a backup omits the cluster ACL");

@@ -43,6 +43,8 @@ pub(crate) struct Node {
     requires_commit: bool,
     /// Whether the user was told that a change is not committed.
     has_warned: Cell<bool>,
+    /// Result of [`Self::is_0_4_or_later`], once it is known.
+    is_recent: Cell<Option<bool>>,
     runtime: Runtime,
 }
 
@@ -94,7 +96,16 @@ impl NodeArgs {
         };
         let found = if token.is_none() { self.find_token(&api) } else { None };
         let (is_found, token, has_warned) = (found.is_some(), token.or(found), Cell::new(false));
-        Ok(Node { api, token, is_found, tenant: None, requires_commit: false, has_warned, runtime: runtime()? })
+        Ok(Node {
+            api,
+            token,
+            is_found,
+            tenant: None,
+            requires_commit: false,
+            has_warned,
+            is_recent: Cell::new(None),
+            runtime: runtime()?,
+        })
     }
 
     /// Returns the token in the data directory of a node on this machine, if this command may read it. Another program
@@ -156,6 +167,17 @@ impl Node {
         Self { requires_commit: args.require_commit, ..self }
     }
 
+    /// Returns whether the node runs release 0.4.0 or later. Asks it only once.
+    pub(crate) fn is_0_4_or_later(&self) -> Result<bool, CliError> {
+        if let Some(known) = self.is_recent.get() {
+            return Ok(known);
+        }
+        let document = self.get("/api/v1/openapi.json")?;
+        let is_recent = !document["components"]["schemas"]["Restored"]["properties"]["acls"].is_null();
+        self.is_recent.set(Some(is_recent));
+        Ok(is_recent)
+    }
+
     /// Sends a request with the token. If the token was found in the data directory of another node, sends the request
     /// again without it.
     fn send<T>(&self, request: impl AsyncFn(Option<&str>) -> Result<T, CliError>) -> Result<T, CliError> {
@@ -175,6 +197,10 @@ impl Node {
             path = format!("{path}{separator}tenant={}", escape(tenant));
         }
         if self.requires_commit && method != Method::GET {
+            // An earlier release ignores the parameter, and reports success without a quorum.
+            if !self.is_0_4_or_later()? {
+                return Err(CliError::Usage("`--require-commit` needs a node with release 0.4.0 or later".to_owned()));
+            }
             path = format!("{path}{}requireCommit=true", if path.contains('?') { '&' } else { '?' });
         }
         let answer = self.send(async |token| http::ask(&self.api, method.clone(), &path, token, content).await)?;

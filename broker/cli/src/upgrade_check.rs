@@ -4,6 +4,8 @@
 mod changes;
 mod plan;
 
+pub(crate) use changes::Release;
+
 use super::manage::name_last_backup;
 use super::node::{Node, NodeArgs, read};
 use super::{CliError, output};

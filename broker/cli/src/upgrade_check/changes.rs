@@ -8,14 +8,16 @@ const TO_CHECK: [&str; 2] = ["Security", "Upgrading"];
 
 /// Number of a release, such as 0.1.0.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Release([u64; 3]);
+pub(crate) struct Release([u64; 3]);
 
 impl Release {
     /// First release whose nodes work together with this version.
     pub(super) const FIRST_COMPATIBLE: Self = Self([0, 1, 0]);
+    /// First release with a cluster ACL.
+    pub(crate) const FIRST_WITH_ACL: Self = Self([0, 4, 0]);
 
     /// Reads the number in a version such as `0.1.0+1a2b3c4d5e`.
-    pub(super) fn of(version: &str) -> Option<Self> {
+    pub(crate) fn of(version: &str) -> Option<Self> {
         let number = version.split(['+', '-']).next()?;
         let mut parts = number.split('.').map(|part| part.parse().ok());
         let release = [parts.next()??, parts.next()??, parts.next()??];

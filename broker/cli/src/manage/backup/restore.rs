@@ -5,12 +5,13 @@ use super::file::{check, is_stream, read_all};
 use super::only::{Only, name_in};
 use super::{content, warn_of_gaps};
 use crate::node::Node;
+use crate::upgrade_check::Release;
 use crate::{CliError, output};
 use backup_file::{Block, Head, Record, SettingKind, Totals, records};
 use base_types::TenantId;
 use bytes::Bytes;
 use clap::Args;
-use management::model::{Bridge, Restore, RestoreEnd, Restored, RestoredPart, ToRestore};
+use management::model::{Bridge, ClusterStatus, NodeStatus, Restore, RestoreEnd, Restored, RestoredPart, ToRestore};
 use management::words::{count, grouped, list};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
@@ -68,8 +69,10 @@ impl RestoreArgs {
     /// Fails if the file is no complete backup, or if the cluster is not empty; then nothing is changed. Also fails if
     /// the node can't be reached or can't store the data.
     pub fn run(&self) -> Result<(), CliError> {
+        let mut may_have_acl = true;
         if !is_stream(&self.file) {
             let (_, totals) = check(&self.file)?;
+            may_have_acl = totals.acls > 0;
             if totals.bridges > 0 && self.is_whole() && !self.no_bridges {
                 output::note("The restore ends by starting the bridges in the backup; `--no-bridges` excludes them.");
             }
@@ -91,7 +94,10 @@ impl RestoreArgs {
             match block {
                 Block::Head(head) => {
                     is_copied = self.is_whole() && !head.is_extended && !self.no_bridges;
-                    is_node_too_old = head.is_extended && !reads_format_2(&node)?;
+                    is_node_too_old = head.is_extended && !node.is_0_4_or_later()?;
+                    if head.is_extended && !is_node_too_old && may_have_acl && self.is_whole() {
+                        refuse_acl_during_upgrade(&node)?;
+                    }
                     run = begin(&node, &self.wanted(head, is_node_too_old)?)?;
                 }
                 Block::Records(block) if is_copied => part.extend_from_slice(&block),
@@ -120,6 +126,12 @@ impl RestoreArgs {
                 .as_ref()
                 .map_or_else(|| name_logins("may have added", &logins), |it| name_logins("has added", it));
             revived.into_iter().for_each(output::note);
+            if sent.users > 0 && all.acls > sent.acls {
+                output::warn(
+                    "the cluster ACL in the backup was not restored, because it applies to all tenants; check with \
+                     `hermod acl show` that the users are restricted, or restore it with `--only acl`",
+                );
+            }
         } else if all.users + all.tokens > 0 {
             output::note(
                 "Users and tokens are as they were at the time of the backup. Remove any that you had revoked.",
@@ -207,9 +219,16 @@ impl RestoreArgs {
     }
 }
 
-/// Returns whether the node runs release 0.4.0 or later.
-fn reads_format_2(node: &Node) -> Result<bool, CliError> {
-    Ok(!node.get("/api/v1/openapi.json")?["components"]["schemas"]["Restored"]["properties"]["acls"].is_null())
+/// Fails if a node runs a release without a cluster ACL. The cluster would refuse the ACL only after the restore has
+/// begun, and then refuse all clients.
+fn refuse_acl_during_upgrade(node: &Node) -> Result<(), CliError> {
+    let ClusterStatus { nodes, .. } = read(node.get("/cluster")?)?;
+    let is_older = |node: &&NodeStatus| Release::of(&node.version).is_some_and(|it| it < Release::FIRST_WITH_ACL);
+    let Some(older) = nodes.iter().filter(|node| node.member.is_there()).find(is_older) else { return Ok(()) };
+    Err(CliError::Backup(format!(
+        "node {} runs an earlier release, which has no cluster ACL; upgrade all nodes first",
+        older.member.name
+    )))
 }
 
 /// Fails if the configuration has a bridge, because the end of a full restore would start it.
