@@ -36,7 +36,7 @@ use base_types::{
 use bytes::Bytes;
 use inbox_api::{
     Attach, AttachError, Attached, Commit, Detach, DropCause, Entry, InboxError, InboxFuture, InboxListener,
-    InboxStats, InboxSummary, InboxView, Ownership, SessionVersion,
+    InboxStats, InboxSummary, InboxView, Ownership, SessionVersion, WillSender,
 };
 use parking_lot::{Mutex, RwLock};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -195,8 +195,7 @@ impl SessionRange {
             }
         }
         if let Some(will) = attach.will.as_mut().filter(|_| !self.range.may_write(PEER_FORMAT)) {
-            will.certificates.clear();
-            will.address = None;
+            will.sender = WillSender::default();
         }
         let mut pending = PendingAttach::begin(self, &attach);
         let is_stamped = self.range.may_write(command::STAMPED_FORMAT);

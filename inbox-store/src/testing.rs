@@ -5,7 +5,9 @@ use base_types::{
 };
 use bytes::Bytes;
 use bytestring::ByteString;
-use inbox_api::{Adopts, Attach, FullPolicy, Groups, InboxReceiver, Insert, Origin, PendingWill, QueueLimits};
+use inbox_api::{
+    Adopts, Attach, FullPolicy, Groups, InboxReceiver, Insert, Origin, PendingWill, QueueLimits, WillSender,
+};
 use std::sync::Arc;
 
 pub(crate) const NODE: NodeId = NodeId(7);
@@ -57,8 +59,7 @@ pub(crate) fn will(delay_secs: u32) -> PendingWill {
         delay_secs,
         expiry_secs: None,
         owner: ByteString::new(),
-        certificates: Vec::new(),
-        address: None,
+        sender: WillSender::default(),
     }
 }
 

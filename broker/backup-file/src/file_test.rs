@@ -8,7 +8,7 @@ use base_types::{
     ClientId, ClientKey, Message, PacketId, QoS, SubscriptionFilter, SubscriptionOptions, TenantId, TopicName, WallMs,
 };
 use bytes::Bytes;
-use inbox_api::{Entry, FullPolicy, Groups, PendingWill, QueueLimits};
+use inbox_api::{Entry, FullPolicy, Groups, PendingWill, QueueLimits, WillSender};
 use std::io::Read;
 use std::sync::Arc;
 
@@ -33,8 +33,7 @@ pub(crate) fn samples() -> Vec<Record> {
             delay_secs: 7,
             expiry_secs: Some(0),
             owner: "ann".into(),
-            certificates: Vec::new(),
-            address: None,
+            sender: WillSender::default(),
         },
         due: Some(WallMs(9)),
     };

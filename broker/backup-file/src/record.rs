@@ -10,7 +10,7 @@ use base_types::{
 };
 use bytes::Bytes;
 use bytestring::ByteString;
-use inbox_api::{Entry, FullPolicy, Groups, PendingWill, QueueLimits};
+use inbox_api::{Entry, FullPolicy, Groups, PendingWill, QueueLimits, WillSender};
 use std::sync::Arc;
 use stream_api::Piece;
 
@@ -401,7 +401,7 @@ impl StoredWill {
             None => None,
         };
         let message = Arc::new(Message::decode(r.prefixed()?)?);
-        let will = PendingWill { message, delay_secs, expiry_secs, owner, certificates: Vec::new(), address: None };
+        let will = PendingWill { message, delay_secs, expiry_secs, owner, sender: WillSender::default() };
         Ok(Self { will, due })
     }
 }

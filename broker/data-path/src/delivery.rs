@@ -37,9 +37,10 @@ pub mod streams;
 mod sys;
 pub mod tasks;
 pub(crate) mod waiting;
+mod will_rights;
 pub(crate) mod wills;
 #[cfg(test)]
 mod without_replica_test;
 
 pub use controls::NotStored;
-pub use rights::tie_to_username;
+pub use will_rights::tie_to_username;

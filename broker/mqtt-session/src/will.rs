@@ -5,7 +5,7 @@ use crate::reason::{Fault, Restriction};
 use base_types::{ClientId, Message};
 use bytes::Bytes;
 use bytestring::ByteString;
-use inbox_api::PendingWill;
+use inbox_api::{PendingWill, WillSender};
 use mqtt_codec::{ReasonCode, Will, has_discouraged_text};
 use std::sync::Arc;
 
@@ -56,7 +56,6 @@ pub(crate) fn accept(will: &Will, client: &ClientId, settings: &Settings) -> Res
         delay_secs: will.delay_interval,
         expiry_secs: will.message_expiry_interval,
         owner: ByteString::new(),
-        certificates: Vec::new(),
-        address: None,
+        sender: WillSender::default(),
     })
 }

@@ -24,7 +24,7 @@ pub use state::{
     QueueFill, QueueLimits, SessionRules, SessionVersion, SubscriptionCount, packet_id_of, spanning,
 };
 pub use view::InboxView;
-pub use will::{DEFERRED_SECS, PendingWill, WillFate};
+pub use will::{DEFERRED_SECS, PendingWill, WillFate, WillSender};
 
 /// Number of ranges over which the sessions are spread. The number is part of the stored data: the range of a session
 /// follows from it.

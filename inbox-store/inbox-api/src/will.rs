@@ -21,11 +21,19 @@ pub struct PendingWill {
     /// store, this is the [`crate::Attach::owner`] of the connection that set the will. In the will of an
     /// [`crate::Attach`], this field is ignored.
     pub owner: ByteString,
-    /// Certificate chain of the client in DER format, so that a revocation can cancel the will while it waits. Empty if
-    /// it is unknown: it is stored from log format 5 on, and is neither backed up nor imported.
+    /// Empty if it is unknown: it is stored from log format 5 on, and is neither backed up nor imported.
+    pub sender: WillSender,
+}
+
+/// Details of the connection that has set a will, so that a revocation or a ban can cancel the will while it waits.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct WillSender {
+    /// Certificate chain in DER format.
     pub certificates: Vec<Bytes>,
-    /// Address of the client, so that a ban can cancel the will while it waits. It is stored like `certificates`.
+    /// Address of the client.
     pub address: Option<IpAddr>,
+    /// Username in CONNECT. Empty if it is the verified one.
+    pub username: ByteString,
 }
 
 /// Time in seconds between the shutdown of a server and the publication of its clients' wills. If a client connects

@@ -2,8 +2,8 @@
 //!
 //! Key: kind (1 byte), session number and number of the connection (8 bytes each). Value: format version (1 byte), due
 //! time (0 while the connection is open), tenant, client id, owner (missing in format 1), will delay, expiry interval
-//! plus 1 (0 if the message never expires), message, and the client's certificates and address if the delay has the
-//! flags [`HAS_CERTIFICATES`] and [`HAS_ADDRESS`].
+//! plus 1 (0 if the message never expires), message, and the sender's certificates, address and username if the delay
+//! has the flags [`HAS_CERTIFICATES`], [`HAS_ADDRESS`] and [`HAS_USERNAME`].
 //!
 //! A will has a key of its own because it can outlive its connection and its session. The due times are also kept in
 //! memory. After a restart, a leader reads them from these keys, so there are no keys ordered by time.
@@ -15,7 +15,7 @@ use base_types::wire::{Reader, WireError, put_prefixed, put_varint};
 use base_types::{ClientKey, Message, WallMs};
 use bytes::{BufMut, Bytes};
 use bytestring::ByteString;
-use inbox_api::{PendingWill, SessionVersion};
+use inbox_api::{PendingWill, SessionVersion, WillSender};
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -24,7 +24,8 @@ const WITHOUT_OWNER: u8 = 1;
 /// Flags above the 32 bits of the will delay.
 const HAS_CERTIFICATES: u64 = 1 << 32;
 const HAS_ADDRESS: u64 = 1 << 33;
-/// First format version of the Raft log with [`HAS_CERTIFICATES`] and [`HAS_ADDRESS`].
+const HAS_USERNAME: u64 = 1 << 34;
+/// First format version of the Raft log with these flags.
 pub(crate) const PEER_FORMAT: u32 = 5;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -44,21 +45,26 @@ pub(crate) fn decode_key(key: &[u8]) -> Option<SessionVersion> {
 }
 
 pub(crate) fn encode_will(will: &PendingWill, out: &mut impl BufMut) {
-    let has_certificates = if will.certificates.is_empty() { 0 } else { HAS_CERTIFICATES };
-    let has_address = if will.address.is_some() { HAS_ADDRESS } else { 0 };
-    put_varint(out, u64::from(will.delay_secs) | has_certificates | has_address);
+    let WillSender { certificates, address, username } = &will.sender;
+    let has_certificates = if certificates.is_empty() { 0 } else { HAS_CERTIFICATES };
+    let has_address = if address.is_some() { HAS_ADDRESS } else { 0 };
+    let has_username = if username.is_empty() { 0 } else { HAS_USERNAME };
+    put_varint(out, u64::from(will.delay_secs) | has_certificates | has_address | has_username);
     put_varint(out, will.expiry_secs.map_or(0, |secs| u64::from(secs) + 1));
     let mut message = Vec::with_capacity(will.message.encoded_len_max());
     will.message.encode_to(&mut message);
     put_prefixed(out, &message);
     if has_certificates != 0 {
-        put_varint(out, will.certificates.len() as u64);
-        will.certificates.iter().for_each(|der| put_prefixed(out, der));
+        put_varint(out, certificates.len() as u64);
+        certificates.iter().for_each(|der| put_prefixed(out, der));
     }
-    match will.address {
+    match address {
         Some(IpAddr::V4(address)) => put_prefixed(out, &address.octets()),
         Some(IpAddr::V6(address)) => put_prefixed(out, &address.octets()),
         None => {}
+    }
+    if has_username != 0 {
+        put_prefixed(out, username.as_bytes());
     }
 }
 
@@ -71,7 +77,7 @@ fn read_address(r: &mut Reader) -> Result<IpAddr, WireError> {
 
 pub(crate) fn decode_will(r: &mut Reader) -> Result<PendingWill, WireError> {
     let value = r.varint()?;
-    let delay_secs = u32::try_from(value & !(HAS_CERTIFICATES | HAS_ADDRESS))
+    let delay_secs = u32::try_from(value & !(HAS_CERTIFICATES | HAS_ADDRESS | HAS_USERNAME))
         .map_err(|_| WireError::Invalid { what: "a will delay", value })?;
     let expiry_secs = match r.varint()? {
         0 => None,
@@ -82,8 +88,11 @@ pub(crate) fn decode_will(r: &mut Reader) -> Result<PendingWill, WireError> {
         delay_secs,
         expiry_secs,
         owner: ByteString::new(),
-        certificates: if value & HAS_CERTIFICATES == 0 { Vec::new() } else { read_list(r, Reader::prefixed)? },
-        address: if value & HAS_ADDRESS == 0 { None } else { Some(read_address(r)?) },
+        sender: WillSender {
+            certificates: if value & HAS_CERTIFICATES == 0 { Vec::new() } else { read_list(r, Reader::prefixed)? },
+            address: if value & HAS_ADDRESS == 0 { None } else { Some(read_address(r)?) },
+            username: if value & HAS_USERNAME == 0 { ByteString::new() } else { r.text("user name")? },
+        },
     })
 }
 
@@ -125,7 +134,7 @@ mod tests {
         #[test]
         fn wills_round_trip(due in prop::option::of(1u64..), delay_secs in any::<u32>(), expiry_secs in any::<Option<u32>>(),
                             owner in ".{0,20}", certificates in prop::collection::vec(".{0,20}", 0..3),
-                            address in any::<Option<IpAddr>>(),
+                            address in any::<Option<IpAddr>>(), username in ".{0,5}",
                             payload in prop::collection::vec(any::<u8>(), 0..50)) {
             let message = Message {
                 topic: TopicName::new("a/b").unwrap(),
@@ -137,11 +146,12 @@ mod tests {
                 publisher: None,
             };
             let certificates = certificates.into_iter().map(Bytes::from).collect();
+            let sender = WillSender { certificates, address, username: username.into() };
             let (message, owner) = (Arc::new(message), owner.into());
             let record = WillRecord {
                 id: ClientKey { tenant: TenantId::default(), client: ClientId::new("c").unwrap() },
                 due: due.map(WallMs),
-                will: PendingWill { message, delay_secs, expiry_secs, owner, certificates, address },
+                will: PendingWill { message, delay_secs, expiry_secs, owner, sender },
             };
             prop_assert_eq!(decode(encode(&record.id, &record.will.owner, record.due, &record.will).into()), Ok(record));
         }

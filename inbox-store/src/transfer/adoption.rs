@@ -18,7 +18,7 @@ use base_types::wire::{Reader, WireError, put_prefixed, put_varint};
 use base_types::{ClientKey, PacketId, SubscriptionFilter, SubscriptionOptions, WallMs};
 use bytes::{BufMut, Bytes};
 use bytestring::ByteString;
-use inbox_api::{PendingWill, QueueLimits, SessionVersion};
+use inbox_api::{PendingWill, QueueLimits, SessionVersion, WillSender};
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -106,8 +106,8 @@ pub(crate) const RESTORED_FORMAT: u32 = 4;
 pub(crate) const RESUMABLE_FORMAT: u32 = 5;
 
 fn put_will(out: &mut impl BufMut, record: &WillRecord) {
-    // The importing cluster may have nodes that can't read certificates and addresses.
-    let will = PendingWill { certificates: Vec::new(), address: None, ..record.will.clone() };
+    // The importing cluster may have nodes that can't read the sender.
+    let will = PendingWill { sender: WillSender::default(), ..record.will.clone() };
     put_prefixed(out, &will::encode(&record.id, &will.owner, record.due, &will));
 }
 

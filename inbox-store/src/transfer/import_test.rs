@@ -5,7 +5,7 @@ use crate::testing::{LIMITS, START, attach, inbox, insert, message, to, will};
 use crate::{Added, ArchivedPart, DueWill, Exported, ImportedSession, ImportedState, RangeChoice, WillHandling};
 use base_kv_api::{NEWEST_LOG_FORMAT, Visit};
 use base_types::{PacketId, QoS, SubscriptionFilter, SubscriptionOptions, WallMs};
-use inbox_api::{AttachError, Entry, PendingWill};
+use inbox_api::{AttachError, Entry, PendingWill, WillSender};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -297,22 +297,20 @@ async fn a_snapshot_knows_whether_a_shared_subscription_has_chosen_a_session() {
 }
 
 #[tokio::test]
-async fn the_certificates_and_the_address_of_a_will_are_stored_only_if_all_nodes_can_read_them() {
+async fn the_sender_of_a_will_is_stored_only_if_all_nodes_can_read_it() {
     let (certificates, address) = (vec!["leaf".into(), "issuer".into()], Some("192.0.2.7".parse().unwrap()));
-    let will = PendingWill { owner: "ann".into(), certificates, address, ..will(9) };
-    let count = |node: &Node| {
-        let will = node.store.view(&inbox("c"), 0, 0).unwrap().unwrap().will.unwrap();
-        (will.certificates.len(), will.address)
-    };
-    for (format, stored) in [(NEWEST_LOG_FORMAT, (2, address)), (4, (0, None))] {
+    let sender = WillSender { certificates, address, username: "sent".into() };
+    let will = PendingWill { owner: "ann".into(), sender: sender.clone(), ..will(9) };
+    let sender_at = |node: &Node| node.store.view(&inbox("c"), 0, 0).unwrap().unwrap().will.unwrap().sender;
+    for (format, stored) in [(NEWEST_LOG_FORMAT, sender), (4, WillSender::default())] {
         let (node, _) = Node::restricted(format);
         node.attach(inbox_api::Attach { will: Some(will.clone()), ..attach("c", 100) }).await;
-        assert_eq!(count(&node), stored);
+        assert_eq!(sender_at(&node), stored);
     }
     let (node, _) = Node::restricted(4);
     let state = session().state.map(|state| ImportedState { will: Some(DueWill { will, due: None }), ..state });
     node.store.import(ImportedSession { state, ..session() }).await.unwrap();
-    assert_eq!(count(&node), (0, None));
+    assert_eq!(sender_at(&node), WillSender::default());
 }
 
 #[tokio::test]

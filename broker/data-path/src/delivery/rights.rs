@@ -1,11 +1,12 @@
 //! Permissions of clients that may be disconnected. The owner of their stored session or will tells who they are.
 
 use crate::delivery::node::Node;
+use crate::delivery::will_rights::{WillRights, name_tag};
 use base_types::{ClientId, ClientKey, Message, TenantId, TopicName, WallMs};
 use bytes::Bytes;
 use bytestring::ByteString;
 use inbox_api::{Ownership, PendingWill, SessionRules};
-use mqtt_auth::{ListenerTag, Permissions, Principal, UserName, WillRules};
+use mqtt_auth::{Permissions, Principal, UserName, WillRules, without_jwt};
 use mqtt_transport::{Peer, is_chain_revoked};
 use parking_lot::RwLock;
 use std::collections::HashMap;
@@ -14,56 +15,6 @@ use std::sync::{Arc, OnceLock};
 
 /// Maximum number of clients in [`StoredRights`]. If there are more, the permissions of all are forgotten.
 const CLIENTS_MAX: usize = 64 * 1024;
-
-/// Unit of the kind in the stored form of [`WillRules`]. The lower bits have an incarnation, or else a [`name_tag`].
-const KIND: u64 = 1 << 50;
-/// Unit of the [`ListenerTag`] in the stored form, above the kind.
-const LISTENER: u64 = 8 * KIND;
-
-/// Returns a hash (FNV-1a) that tells apart the names of a renamed user. It is stored, so it must never change.
-fn name_tag(client: &Principal) -> u64 {
-    let name = client.user.as_deref().unwrap_or_default();
-    name.bytes().fold(0xcbf2_9ce4_8422_2325, |hash: u64, byte| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3))
-        % KIND
-}
-
-/// Returns the stored form of `rules`, for the `expires_at` of a will's message. All releases store and back up that
-/// field, and replace it when they publish the will.
-fn encode(rules: WillRules, name_tag: u64) -> WallMs {
-    WallMs(match rules {
-        WillRules::Own => KIND + name_tag,
-        WillRules::Service => 2 * KIND + name_tag,
-        WillRules::Shared => 3 * KIND + name_tag,
-        WillRules::ClusterUser(incarnation) if incarnation < KIND => 5 * KIND + incarnation,
-        WillRules::Listed | WillRules::ClusterUser(_) => 4 * KIND + name_tag,
-        WillRules::Denied => 6 * KIND + name_tag,
-    })
-}
-
-fn with_listener(stored: WallMs, listener: ListenerTag) -> WallMs {
-    WallMs(stored.0 + u64::from(listener.0) * LISTENER)
-}
-
-fn decode(stored: WallMs) -> Option<(WillRules, u64, ListenerTag)> {
-    let listener = ListenerTag(u8::try_from(stored.0 / LISTENER).ok()?);
-    let (stored, tag) = (WallMs(stored.0 % LISTENER), stored.0 % KIND);
-    let all = [
-        WillRules::Own,
-        WillRules::Service,
-        WillRules::Shared,
-        WillRules::Listed,
-        WillRules::ClusterUser(tag),
-        WillRules::Denied,
-    ];
-    all.into_iter().find(|rules| encode(*rules, tag) == stored).map(|rules| (rules, tag, listener))
-}
-
-/// Ties a will from a backup or an archive to its username, because imported users get new incarnations.
-pub fn tie_to_username(will: &mut Arc<Message>) {
-    if let Some((WillRules::ClusterUser(_), _, listener)) = will.expires_at.and_then(decode) {
-        Arc::make_mut(will).expires_at = Some(with_listener(encode(WillRules::Listed, 0), listener));
-    }
-}
 
 /// Permissions of the persistent sessions that are members of shared subscriptions. Each message needs them, and it
 /// takes long to find the access rules for a client.
@@ -114,46 +65,62 @@ impl Node {
     }
 
     /// Records in the will of a new connection what [`Self::may_publish_will`] needs to know about its client.
-    pub(crate) fn record_will_rights(&self, client: &Principal, peer: &Peer, will: &mut PendingWill) {
+    /// `sent_user` is the username in CONNECT, if it is not the verified one.
+    pub(crate) fn record_will_rights(
+        &self,
+        client: &Principal,
+        sent_user: Option<&str>,
+        peer: &Peer,
+        will: &mut PendingWill,
+    ) {
         if let Some(rules) = self.access.will_rules(client, &will.message) {
-            let stored = with_listener(encode(rules, name_tag(client)), self.access.listener_tag(client));
-            Arc::make_mut(&mut will.message).expires_at = Some(stored);
+            let (name_tag, listener) = (name_tag(client), self.access.listener_tag(&peer.listener));
+            Arc::make_mut(&mut will.message).expires_at = Some(WillRights { rules, name_tag, listener }.encode());
         }
+        // A JWT is a secret, and is not stored.
+        will.sender.username = sent_user.filter(|name| without_jwt(name) == *name).unwrap_or_default().into();
         // A bridge has no address.
-        will.address = Some(peer.addr.ip()).filter(|address| !address.is_unspecified());
+        will.sender.address = Some(peer.addr.ip()).filter(|address| !address.is_unspecified());
         // A will without a delay waits too, after a shutdown or a crash. The TLS handshake limits a chain to 64 KiB.
         if let Some(tls) = &peer.tls {
-            will.certificates = tls.chain().map(Bytes::copy_from_slice).collect();
+            will.sender.certificates = tls.chain().map(Bytes::copy_from_slice).collect();
         }
     }
 
     /// Returns the stored form of the rules for the will of a client that has re-authenticated. `is_allowed` tells
     /// whether its new permissions allow the will.
-    pub(crate) fn renewed_will_rules(&self, client: &Principal, will: &Message, is_allowed: bool) -> Option<WallMs> {
-        let (rules, listener) = (self.access.will_rules(client, will)?, self.access.listener_tag(client));
+    pub(crate) fn renewed_will_rules(
+        &self,
+        client: &Principal,
+        peer: &Peer,
+        will: &Message,
+        is_allowed: bool,
+    ) -> Option<WallMs> {
+        let (rules, listener) = (self.access.will_rules(client, will)?, self.access.listener_tag(&peer.listener));
         // Rules that deny the will on every node are kept, because an operator may change them.
         let is_accurate = is_allowed || !self.access.allows_will(client, rules, listener, will);
-        Some(with_listener(encode(if is_accurate { rules } else { WillRules::Denied }, name_tag(client)), listener))
+        let rules = if is_accurate { rules } else { WillRules::Denied };
+        Some(WillRights { rules, name_tag: name_tag(client), listener }.encode())
     }
 
     /// Returns whether a client may publish its will now. Its permissions may have changed since its CONNECT.
     pub(crate) fn may_publish_will(&self, client: &ClientKey, will: &PendingWill) -> bool {
-        let PendingWill { message: will, owner, certificates, address, .. } = will;
-        let allows = |rights: &Permissions| rights.may_publish(&will.topic, will.qos, will.retain);
-        let is_allowed = match will.expires_at.and_then(decode) {
-            Some((rules, tag, listener)) => {
-                let names = self.will_authors(client, owner, rules, tag);
+        let PendingWill { message: will, owner, sender, .. } = will;
+        let allows = |name: &Principal| self.access.allows_will_without_rules(name, will);
+        let is_allowed = match WillRights::of(will) {
+            Some(WillRights { rules, name_tag, listener }) => {
+                let names = self.will_authors(client, owner, rules, name_tag);
                 names.iter().any(|it| self.access.allows_will(it, rules, listener, will)) && !self.are_banned(names)
             }
-            None => self.stored_rights(client, owner).iter().any(allows) && !self.is_banned(client, owner),
+            None => self.principals(client, owner).iter().any(allows) && !self.is_banned(client, owner),
         };
-        let ban = self.bans.find(&client.tenant, "", &[], *address, self.calendar.wall());
-        is_allowed && ban.is_none() && !is_chain_revoked(&self.tls, certificates)
+        let ban = self.bans.find(&client.tenant, "", &[&sender.username], sender.address, self.calendar.wall());
+        is_allowed && ban.is_none() && !is_chain_revoked(&self.tls, &sender.certificates)
     }
 
     /// Returns the client under the name with which it has set its will, or under several if the will doesn't tell.
     /// The other names of a renamed user must not get the will past a rule or a ban.
-    fn will_authors(&self, client: &ClientKey, owner: &ByteString, rules: WillRules, tag: u64) -> Vec<Principal> {
+    fn will_authors(&self, client: &ClientKey, owner: &ByteString, rules: WillRules, tag: u32) -> Vec<Principal> {
         let mut names = self.principals(client, owner);
         if let WillRules::ClusterUser(incarnation) = rules {
             names.retain(|it| self.access.has_cluster_user(it, incarnation));
@@ -239,14 +206,6 @@ impl Node {
         }
         known.clients.insert(id.clone(), (session.owner.clone(), session.rules, rights));
         result
-    }
-
-    /// Returns the permissions of a client whose session or will belongs to `owner`. After renamings, the user can have
-    /// several names, each with permissions of its own, and so have several listeners. The client may do what any of
-    /// them allows.
-    fn stored_rights(&self, client: &ClientKey, owner: &ByteString) -> Vec<Permissions> {
-        let rights = self.principals(client, owner).into_iter().flat_map(|it| self.access.of_stored(&it));
-        rights.filter(Permissions::may_connect).collect()
     }
 
     /// Returns the client under each name that the user `owner` can have.

@@ -4,8 +4,8 @@ use super::detach_test::with_will;
 use crate::records::counters;
 use crate::testing::{Cluster, Device, Fate, Member, clean, persistent, publish, until};
 use async_trait::async_trait;
-use base_types::{ClientId, ClientKey, QoS, TenantId, WallMs};
-use inbox_api::{Adopts, Attach, Detach, SessionRules, WillFate};
+use base_types::{ClientId, ClientKey, Message, QoS, TenantId, TopicName, WallMs};
+use inbox_api::{Adopts, Attach, Detach, PendingWill, SessionRules, WillFate, WillSender};
 use inbox_store::Division;
 use management::model::BanKind;
 use mqtt_auth::{
@@ -1340,6 +1340,40 @@ async fn a_ban_of_the_unspecified_address_affects_neither_bridges_nor_wills() {
     bridge.subscribe("state", QoS::AtLeastOnce).await;
     drop(cluster.connect(0, with_will(clean(Version::V5, "device"))).await);
     assert_eq!(bridge.payload().await, "will");
+}
+
+#[tokio::test]
+async fn a_ban_of_the_username_in_connect_cancels_the_will() {
+    let cluster = Cluster::start(1).await;
+    let node = &cluster.members[0].node;
+    let connect = Connect { username: Some("sent".into()), ..with_will(clean(Version::V5, "device")) };
+    let device = cluster.connect(0, connect).await;
+    node.bans.set(&TenantId::default(), BanKind::User, "sent", Some(WallMs(u64::MAX)));
+    drop(device);
+    until("the will is dropped", || node.metrics.node().dropped.get(counters::WILL_NOT_AUTHORIZED) == 1).await;
+}
+
+#[tokio::test]
+async fn the_clusters_deny_rules_apply_to_the_will_that_an_older_release_has_stored_for_a_jwt() {
+    let access = Access::open(AccessConfig::default()).unwrap().with_providers([Arc::new(Unlisted) as _]);
+    let cluster = Cluster::start_with(1, RetainConfig::default(), access).await;
+    set_rules(&cluster, "rules: [{deny: publish, topics: denied}]");
+    let client = ClientKey { tenant: TenantId::default(), client: ClientId::new("c").unwrap() };
+    let is_allowed = |topic| {
+        let message = Arc::new(Message {
+            topic: TopicName::new(topic).unwrap(),
+            payload: "will".into(),
+            qos: QoS::AtLeastOnce,
+            retain: false,
+            properties: bytes::Bytes::new(),
+            expires_at: None,
+            publisher: None,
+        });
+        let sender = WillSender::default();
+        let will = PendingWill { message, delay_secs: 0, expiry_secs: None, owner: "ann".into(), sender };
+        cluster.members[0].node.may_publish_will(&client, &will)
+    };
+    assert_eq!(["denied", "allowed-by-the-jwt"].map(is_allowed), [false, true]);
 }
 
 #[tokio::test]

@@ -150,7 +150,7 @@ impl Shard {
         let (user, accepted) = (UserName::new(&conn.identity.user), conn.identity.accepted.take());
         let principal = Principal { tenant: id.tenant.clone(), user, client: id.client.clone(), accepted };
         if let Some(will) = &mut request.will {
-            self.node.record_will_rights(&principal, &conn.peer, will);
+            self.node.record_will_rights(&principal, conn.identity.sent_user.as_deref(), &conn.peer, will);
         }
         conn.identity.principal = Some(principal);
         drop_server_will(conn.identity.permissions(&self.node.access), &mut request);

@@ -38,7 +38,7 @@ pub(super) struct Identity {
     /// Verified user name; empty for an anonymous client. For a refused client, the name that it sent.
     pub(super) user: ByteString,
     /// User name in CONNECT, if it is not the verified one. It is only compared with bans, and gives no permissions.
-    sent_user: Option<Box<str>>,
+    pub(super) sent_user: Option<Box<str>>,
     /// Result of the login, until `principal` has it.
     pub(super) accepted: Option<Acceptance>,
     /// Identity by which the permissions are found, once the client id is known.
@@ -303,7 +303,7 @@ impl Shard {
         let target = conn.rare.as_ref()?.will_target.as_ref()?;
         let (will, stored, (inbox, version)) = (target.to_message(), target.rules, conn.inbox()?);
         let is_allowed = conn.identity.permissions(&self.node.access).may_publish(&will.topic, will.qos, will.retain);
-        let rules = self.node.renewed_will_rules(conn.identity.principal.as_ref()?, &will, is_allowed)?;
+        let rules = self.node.renewed_will_rules(conn.identity.principal.as_ref()?, &conn.peer, &will, is_allowed)?;
         (stored != Some(rules)).then_some(WillChange { inbox, version, rules, is_allowed })
     }
 

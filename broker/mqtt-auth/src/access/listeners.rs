@@ -41,7 +41,7 @@ impl Access {
     pub(super) fn add_listener(&mut self, config: ListenerAccess, setup: &Setup) -> Result<(), AccessError> {
         let listener = Listener {
             index: self.listeners.len(),
-            tag: ListenerTag::of(&config.name),
+            tag: ListenerTag::new(&config.name, true),
             name: config.name,
             has_own_providers: config.providers.is_some(),
             has_own_rules: config.acl_file.is_some(),
@@ -108,12 +108,12 @@ impl Access {
     /// Returns the listeners that a client may have used, among those that `fits` accepts. If this node has none with
     /// `tag`, or none in use, the client is from another node, and the others are the best guess.
     pub(super) fn candidates(&self, tag: ListenerTag, fits: impl Fn(&&Self) -> bool) -> Vec<&Self> {
+        if let Some(own) = self.of_listener(tag) {
+            return Some(own).into_iter().filter(fits).collect();
+        }
         let mut all: Vec<&Self> = self.everywhere().filter(fits).collect();
-        let (has_tag, is_used) = (|access: &&Self| access.tag() == tag, |access: &&Self| access.is_used);
-        if all.iter().any(has_tag) {
-            all.retain(has_tag);
-        } else if all.iter().any(is_used) {
-            all.retain(is_used);
+        if all.iter().any(|access| access.is_used) {
+            all.retain(|access| access.is_used);
         }
         all
     }
@@ -123,20 +123,30 @@ impl Access {
     /// allows; when it connects again, only the rules of its listener decide.
     #[must_use]
     pub fn of_stored(&self, client: &Principal) -> Vec<Permissions> {
-        self.at_each_listener(client, |access| access.permissions_here(client))
+        self.at_each_listener(client, ListenerTag::UNKNOWN, |access| access.permissions_here(client))
     }
 
     /// Like [`Self::of_stored`], for a client that is known to have got no rules from a JWT or a service.
     #[must_use]
     pub fn by_name(&self, client: &Principal) -> Vec<Permissions> {
-        self.at_each_listener(client, |access| match access.standing(client) {
+        self.by_name_at(client, ListenerTag::UNKNOWN)
+    }
+
+    /// Like [`Self::by_name`], for a client of this listener.
+    pub(super) fn by_name_at(&self, client: &Principal, listener: ListenerTag) -> Vec<Permissions> {
+        self.at_each_listener(client, listener, |access| match access.standing(client) {
             Standing::NoList => access.shared_permissions(client),
             Standing::Listed(_) | Standing::Unknown => access.permissions_here(client),
         })
     }
 
     /// Like [`Self::of_stored`], but `permissions` decides for each listener.
-    fn at_each_listener(&self, client: &Principal, permissions: impl Fn(&Self) -> Permissions) -> Vec<Permissions> {
+    pub(super) fn at_each_listener(
+        &self,
+        client: &Principal,
+        listener: ListenerTag,
+        permissions: impl Fn(&Self) -> Permissions,
+    ) -> Vec<Permissions> {
         if client.client.is_bridge() {
             return vec![self.permissions(client)];
         }
@@ -145,7 +155,7 @@ impl Access {
             None => access.anonymous != Anonymous::Never || self.listeners.is_empty(),
         };
         let mut all = Vec::new();
-        for access in self.candidates(ListenerTag::UNKNOWN, could_log_in) {
+        for access in self.candidates(listener, could_log_in) {
             all.push(permissions(access));
             all.extend(access.permissions_by_certificate(client));
         }

@@ -135,9 +135,33 @@ async fn a_will_gets_the_rules_of_its_own_listener() {
     for user in [Some("ann"), None] {
         for (listener, is_allowed) in [("devices", false), ("tcp", true)] {
             let client = connected(&access, listener, user).await;
-            let (rules, tag) = (access.will_rules(&client, &will).unwrap(), access.listener_tag(&client));
+            let (rules, tag) = (access.will_rules(&client, &will).unwrap(), access.listener_tag(listener));
             assert_eq!(access.allows_will(&principal(user, "c"), rules, tag, &will), is_allowed, "{user:?} {listener}");
             assert!(access.allows_will(&principal(user, "c"), rules, tag, &will_to("open")));
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_will_does_not_pass_to_another_listener_when_its_user_is_removed() {
+    let (node, lan) = (Files::new(&[("ann", "a")], None), Files::new(&[("ann", "a")], Some(READS)));
+    let (access, will) = (open(&node, &lan), will_to("denied"));
+    let client = connected(&access, "lan", Some("ann")).await;
+    let (rules, tag) = (access.will_rules(&client, &will).unwrap(), access.listener_tag("lan"));
+    lan.write("users", "");
+    access.reload().unwrap();
+    assert!(!access.allows_will(&principal(Some("ann"), "c"), rules, tag, &will));
+}
+
+#[tokio::test]
+async fn a_will_stays_with_its_listener_when_listeners_get_their_own_rules() {
+    let files = Files::new(&[("ann", "a")], Some(READS));
+    let (before, after) = (files.open(), with_listener(&files, false));
+    for user in [Some("ann"), None] {
+        for (listener, is_allowed) in [("devices", true), ("tcp", false)] {
+            let (client, will) = (connected(&before, listener, user).await, will_to("open"));
+            let (rules, tag) = (before.will_rules(&client, &will).unwrap(), before.listener_tag(listener));
+            assert_eq!(after.allows_will(&principal(user, "c"), rules, tag, &will), is_allowed, "{user:?} {listener}");
         }
     }
 }

@@ -19,26 +19,35 @@ pub enum WillRules {
     Shared,
     /// The current rules of a user of the cluster or of a file decide.
     Listed,
-    /// Like `Listed`, for the user of the cluster with this [incarnation](crate::UserSource::incarnation). Removing
-    /// that user cancels the will.
-    ClusterUser(u64),
+    /// Like `Listed`, for the user of the cluster whose [incarnation](crate::UserSource::incarnation) ends in these
+    /// bits. Removing that user cancels the will.
+    ClusterUser(u32),
     /// The client has re-authenticated, and its new login denies the will.
     Denied,
 }
 
-/// Hash of the name of the listener that has accepted a will. It is stored, so it must never change.
+/// Listener that has accepted a will: a hash of its name, and one bit that tells whether it had its own users or rules.
+/// It is stored, so it must never change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ListenerTag(pub u8);
+pub struct ListenerTag(pub u32);
 
 impl ListenerTag {
-    /// The will does not tell, or all listeners of its node have the same users and rules.
+    /// Number of bits in a tag.
+    pub const BITS: u32 = 27;
+    /// The will or session does not tell.
     pub const UNKNOWN: Self = Self(0);
-    const OF_NODE: Self = Self(1);
+    const HAS_OWN_ACCESS: u32 = 1;
 
-    pub(super) fn of(name: &str) -> Self {
-        let hash = ring::digest::digest(&ring::digest::SHA256, name.as_bytes());
-        Self(hash.as_ref().iter().copied().find(|byte| *byte > Self::OF_NODE.0).unwrap_or(u8::MAX))
+    pub(super) fn new(name: &str, has_own_access: bool) -> Self {
+        let digest = ring::digest::digest(&ring::digest::SHA256, name.as_bytes());
+        let hash = digest.as_ref().iter().take(4).fold(0, |hash, byte| hash << 8 | u32::from(*byte));
+        Self((hash % (1 << (Self::BITS - 1))).max(1) << 1 | u32::from(has_own_access))
     }
+}
+
+/// Returns the part of an incarnation that is stored with a will.
+fn low_bits(incarnation: u64) -> u32 {
+    incarnation as u32
 }
 
 fn has_no_list((name, provider): &(String, Arc<dyn Provider>), client: &Principal) -> bool {
@@ -54,27 +63,28 @@ fn allows(permissions: &Permissions, will: &Message) -> bool {
 }
 
 impl Access {
-    /// Returns the listener of a connected client, for [`Self::allows_will`].
+    /// Returns the tag of the listener with this name, for [`Self::allows_will`].
     #[must_use]
-    pub fn listener_tag(&self, client: &Principal) -> ListenerTag {
-        if self.listeners.is_empty() { ListenerTag::UNKNOWN } else { self.of(client).tag() }
+    pub fn listener_tag(&self, listener: &str) -> ListenerTag {
+        self.at(listener).listener.as_ref().map_or_else(|| ListenerTag::new(listener, false), |own| own.tag)
     }
 
-    pub(super) fn tag(&self) -> ListenerTag {
-        self.listener.as_ref().map_or(ListenerTag::OF_NODE, |listener| listener.tag)
+    /// Returns the users and rules that a listener has now. Returns `None` if it had its own, and this node lacks them.
+    pub(super) fn of_listener(&self, tag: ListenerTag) -> Option<&Self> {
+        let as_own = ListenerTag(tag.0 | ListenerTag::HAS_OWN_ACCESS);
+        let own = self.listeners.iter().find(|access| access.listener.as_ref().is_some_and(|it| it.tag == as_own));
+        own.or((tag != as_own && tag != ListenerTag::UNKNOWN).then_some(self))
     }
 
-    /// Returns the rules for the will of a connected client, or `None` if [`Self::of_stored`] can find them later.
+    /// Returns the rules for the will of a connected client, or `None` for a bridge.
     #[must_use]
     pub fn will_rules(&self, client: &Principal, will: &Message) -> Option<WillRules> {
         let accepted = client.accepted.as_ref()?;
         let access = self.of(client);
-        if client.user.is_none() && !self.listeners.is_empty() {
-            return Some(WillRules::Shared);
-        }
-        if !has_no_list(access.providers.get(accepted.provider?)?, client) {
+        let Some(provider) = accepted.provider else { return client.user.is_none().then_some(WillRules::Shared) };
+        if !has_no_list(access.providers.get(provider)?, client) {
             let incarnation = accepted.user.as_ref().and_then(|user| user.incarnation());
-            return Some(incarnation.map_or(WillRules::Listed, WillRules::ClusterUser));
+            return Some(incarnation.map(low_bits).map_or(WillRules::Listed, WillRules::ClusterUser));
         }
         Some(match &accepted.rights {
             Rights::Node => WillRules::Shared,
@@ -100,34 +110,52 @@ impl Access {
             }
             WillRules::Shared if client.user.is_none() => {
                 let accepts = |access: &&Self| access.accepts_anonymous() || access.listener.is_none();
-                self.candidates(listener, accepts).into_iter().any(allows_at)
+                self.own_or_candidates(listener, accepts).into_iter().any(allows_at)
             }
             WillRules::Shared => {
                 unlisted().any(|shared| allows(&shared.permissions(&Rights::Node, client, self.generation()), will))
             }
             // The client has used a password, so what a certificate or a JWT with its name could do plays no part.
-            WillRules::Listed | WillRules::ClusterUser(_) if self.is_listed(client) => {
+            WillRules::Listed | WillRules::ClusterUser(_) => {
                 let lists =
                     |access: &&Self| access.names_clients() && matches!(access.standing(client), Standing::Listed(_));
-                self.candidates(listener, lists).into_iter().any(allows_at)
-            }
-            WillRules::Listed | WillRules::ClusterUser(_) => {
-                // If the user was removed, no JWT or service has authorized the will.
-                self.by_name(client).iter().any(|permissions| allows(permissions, will))
+                match self.candidates(listener, lists).as_slice() {
+                    // If the user was removed, no JWT or service has authorized the will.
+                    [] => self.by_name_at(client, listener).iter().any(|permissions| allows(permissions, will)),
+                    listeners => listeners.iter().copied().any(allows_at),
+                }
             }
         }
     }
 
+    /// Like [`Self::allows_will`], for a will without [`WillRules`]. If it is from release 0.3.0, a JWT or a service
+    /// may have allowed it, so only `connect` rules and the cluster's deny rules apply to an unlisted user.
+    #[must_use]
+    pub fn allows_will_without_rules(&self, client: &Principal, will: &Message) -> bool {
+        let generation = self.generation();
+        let permissions = |access: &Self| match (access.standing(client), access.shared_rules()) {
+            (Standing::NoList, Some(shared)) => shared.beside_service(client, generation),
+            _ => access.permissions_here(client),
+        };
+        self.at_each_listener(client, ListenerTag::UNKNOWN, permissions).iter().any(|it| allows(it, will))
+    }
+
     /// Returns whether a client's name still belongs to the user of the cluster with this incarnation.
     #[must_use]
-    pub fn has_cluster_user(&self, client: &Principal, incarnation: u64) -> bool {
-        client.user.as_ref().and_then(|user| self.cluster_users.incarnation(&client.tenant, user)) == Some(incarnation)
+    pub fn has_cluster_user(&self, client: &Principal, incarnation: u32) -> bool {
+        let now = client.user.as_ref().and_then(|user| self.cluster_users.incarnation(&client.tenant, user));
+        now.map(low_bits) == Some(incarnation)
+    }
+
+    /// Like [`Self::candidates`], but the will's own listener counts even if it no longer accepts such clients.
+    fn own_or_candidates(&self, listener: ListenerTag, fits: impl Fn(&&Self) -> bool) -> Vec<&Self> {
+        self.of_listener(listener).map_or_else(|| self.candidates(listener, fits), |own| vec![own])
     }
 
     /// Returns the rules of the listeners at which a client may have logged in without being listed.
     fn unlisted_rules(&self, client: &Principal, listener: ListenerTag) -> impl Iterator<Item = SharedRules> {
         let could_log_in = |access: &&Self| access.providers.iter().any(|provider| has_no_list(provider, client));
-        let mut listeners = self.candidates(listener, could_log_in);
+        let mut listeners = self.own_or_candidates(listener, could_log_in);
         // The provider may be configured only on the client's node.
         if listeners.is_empty() {
             listeners.push(self);

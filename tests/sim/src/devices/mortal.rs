@@ -6,7 +6,7 @@ use crate::history::{Attached, Committed, Will};
 use crate::node::Node;
 use crate::world::{Phase, World};
 use base_types::{ClientKey, QoS};
-use inbox_api::{Commit, Detach, PendingWill, WillFate};
+use inbox_api::{Commit, Detach, PendingWill, WillFate, WillSender};
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::sync::Arc;
@@ -53,8 +53,7 @@ impl ClientWithWill {
             delay_secs: 0,
             expiry_secs: None,
             owner: "".into(),
-            certificates: Vec::new(),
-            address: None,
+            sender: WillSender::default(),
         };
         let started = self.world.now();
         // Without an answer to the request it is unknown whether the will was stored, so the simulation does not record
