@@ -138,6 +138,8 @@ fn take_over(site: &mut Site<'_>, old: &[usize]) -> io::Result<Loss> {
     if site.attempt(&promote)?.is_empty() || site.step.is("how", "cut-off-and-lost") {
         site.insist_unless(&promote, &[IS_ACTIVE])?;
     }
+    // The promotion also defers the wills of clients whose CONNECT it has completed.
+    site.load.defer_wills();
     // With `max-lag`, the old region may serve while the command waits, but not afterwards.
     site.load.isolate(old);
     let until = if is_cut && is_limited { site.load.now() } else { before };
