@@ -71,30 +71,28 @@ impl Model {
         let all = [(Subject::User, PASSWORD), (Subject::Token, token), (Subject::Ban, ""), (Subject::Quota, "")];
         Ok(Self(all.map(|(subject, secret)| Entry::new(subject, "initial", secret, Some(true), 0)).into()))
     }
-
-    /// Describes the first entry that is wrong at one of the nodes, given by their MQTT and HTTP addresses.
-    fn deviation(&self, nodes: &[(SocketAddr, SocketAddr)]) -> io::Result<Option<String>> {
-        for entry in &self.0 {
-            let mut expected = entry.exists;
-            for (mqtt, api) in nodes {
-                let exists = entry.probe(*mqtt, *api)?;
-                if exists != *expected.get_or_insert(exists) {
-                    let wrong = match entry.exists {
-                        Some(true) => "was confirmed, but is missing",
-                        Some(false) => "was removed, but is in effect",
-                        None => "differs from other nodes",
-                    };
-                    return Ok(Some(format!("{:?} {} {wrong} at {}", entry.subject, entry.name, api.ip())));
-                }
-            }
-        }
-        Ok(None)
-    }
 }
 
 impl Entry {
     fn new(subject: Subject, name: &str, secret: &str, exists: Option<bool>, changed_at: u64) -> Self {
         Self { subject, name: name.to_owned(), secret: secret.to_owned(), exists, changed_at }
+    }
+
+    /// Describes how the entry is wrong at one of the nodes, given by their MQTT and HTTP addresses.
+    fn deviation(&self, nodes: &[(SocketAddr, SocketAddr)]) -> io::Result<Option<String>> {
+        let mut expected = self.exists;
+        for (mqtt, api) in nodes {
+            let exists = self.probe(*mqtt, *api)?;
+            if exists != *expected.get_or_insert(exists) {
+                let wrong = match self.exists {
+                    Some(true) => "was confirmed, but is missing",
+                    Some(false) => "was removed, but is in effect",
+                    None => "differs from other nodes",
+                };
+                return Ok(Some(format!("{:?} {} {wrong} at {}", self.subject, self.name, api.ip())));
+            }
+        }
+        Ok(None)
     }
 
     /// Returns whether the entry is in effect at a node. Fails if the node gives no clear response.
@@ -169,8 +167,14 @@ pub(super) fn roll_back(site: &mut Site<'_>, period: &Range<u64>) -> io::Result<
 pub(super) fn check(site: &mut Site<'_>) -> io::Result<()> {
     let nodes: Vec<_> = site.members.iter().map(|node| (site.cluster.mqtt(*node), site.cluster.api(*node))).collect();
     site.require(Breach::Access, SPREADS, |site| {
-        let (model, nodes) = (site.access.clone(), nodes.clone());
-        site.retry(move |_, _| model.deviation(&nodes))
+        // Each entry has its own time limit, because the list grows with the run.
+        for entry in site.access.0.clone() {
+            let nodes = nodes.clone();
+            if let Some(deviation) = site.retry(move |_, _| entry.deviation(&nodes))? {
+                return Ok(Some(deviation));
+            }
+        }
+        Ok(None)
     })
 }
 
