@@ -7,6 +7,7 @@ mod archives;
 mod bridge;
 mod catalog;
 mod commands;
+mod denied_wills;
 mod disasters;
 mod faults;
 mod groups;

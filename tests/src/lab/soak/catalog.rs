@@ -3,7 +3,9 @@
 use super::faults::FaultKind;
 use super::site::Site;
 use super::steps::Step;
-use super::{access, accounting, bridge, disasters, maintenance, names, regions, revocations, streams, tenants};
+use super::{
+    access, accounting, bridge, denied_wills, disasters, maintenance, names, regions, revocations, streams, tenants,
+};
 use Theme::{Access, Disasters, Maintenance, Queues, Regions, Streams};
 use std::io;
 
@@ -67,6 +69,11 @@ impl Step {
     /// Returns whether each node needs a listener with mutual TLS.
     pub(super) fn needs_tls(&self) -> bool {
         self.kind.name == "try-hostile-names"
+    }
+
+    /// Returns whether the nodes need listeners with their own users and rules.
+    pub(super) fn needs_listeners(&self) -> bool {
+        self.get("by") == "listener"
     }
 
     /// Returns whether the nodes must accept JWTs that name a tenant.
@@ -234,7 +241,7 @@ pub(super) static KINDS: &[Kind] = &[
         revocations::deny_subscription,
         &[("by", &["rules", "service", "rules-after-crash"])],
     ),
-    action("deny-will", Access, revocations::deny_will, &[("by", &["rules", "disconnect"])]),
+    action("deny-will", Access, denied_wills::play, &[("by", &["rules", "disconnect", "ban", "listener"])]),
     action("remove-worker", Access, revocations::remove_worker, &[]),
     action(
         "deny-worker",

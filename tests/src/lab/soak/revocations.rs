@@ -6,7 +6,7 @@ use super::faults::FaultKind;
 use super::site::{Site, TIMEOUT};
 use super::tenants::{PASSWORD, add_user, ask, login, request, topics};
 use crate::lab::findings::Breach;
-use crate::wire::{self, AckKind, Connect, Incoming, Level, Will};
+use crate::wire::{self, AckKind, Connect, Incoming, Level};
 use crate::{Client, Message};
 use serde_json::{Value, json};
 use std::cell::Cell;
@@ -14,8 +14,8 @@ use std::collections::HashSet;
 use std::net::SocketAddr;
 use std::ops::Range;
 use std::thread::JoinHandle;
-use std::time::{Duration, Instant};
-use std::{fs, io, thread};
+use std::time::Duration;
+use std::{io, thread};
 
 /// Payload of a message from before a revocation. It may come again after a fault.
 const ALLOWED: &str = "allowed";
@@ -59,7 +59,7 @@ pub(super) fn publish_as(site: &mut Site<'_>, tenant: &str, payload: &'static st
 }
 
 /// Adds a user to a tenant, and connects it with its name as client id.
-fn connect(site: &mut Site<'_>, mqtt: SocketAddr, tenant: &str, connect: Connect<'_>) -> io::Result<Client> {
+pub(super) fn connect(site: &mut Site<'_>, mqtt: SocketAddr, tenant: &str, connect: Connect<'_>) -> io::Result<Client> {
     let users = json!([{"name": connect.client_id, "password": PASSWORD, "isRandom": true}]);
     ask(site, format!("POST /api/v1/users/import?tenant={tenant}"), users)?;
     let (name, mut client) = (format!("{tenant}/{}", connect.client_id), Err(io::Error::other("no attempt")));
@@ -77,7 +77,7 @@ pub(super) fn subscribe(client: &mut Client, filter: &str) -> io::Result<()> {
     }
 }
 
-fn remove_user(site: &mut Site<'_>, tenant: &str, user: &str) -> io::Result<()> {
+pub(super) fn remove_user(site: &mut Site<'_>, tenant: &str, user: &str) -> io::Result<()> {
     let line = format!("DELETE /api/v1/users/{user}?tenant={tenant}&requireCommit=true");
     site.retry(move |_, api| match request(api, &line, &Value::Null) {
         // An earlier attempt has removed the user.
@@ -290,38 +290,6 @@ pub(super) fn deny_subscription(site: &mut Site<'_>) -> io::Result<()> {
         site.pass(Duration::from_secs(1))?;
         site.insist(&["tenant", "delete", &tenant, "--yes"])?;
         require_nothing(site, reader, "a session that has lost its subscription")
-    })
-}
-
-/// Denies the topic of a waiting will, and removes its user. The next will must be the first to arrive.
-pub(super) fn deny_will(site: &mut Site<'_>) -> io::Result<()> {
-    const DELAY: u32 = 3;
-    const RULES: &str = "rules: [{deny: publish, topics: last/removed}, {allow: all, topics: ['#', '$stream/#']}]";
-    if site.step.is("by", "disconnect") {
-        return site.without_fault(super::service::disconnect_during_check);
-    }
-    site.without_fault(|site| {
-        let (tenant, node) = (site.fresh_name(), site.draw_working()?);
-        let (mqtt, file) = (site.cluster.mqtt(node), site.cluster.directory().join("acl.yml"));
-        fs::write(&file, RULES)?;
-        let mut watcher = connect(site, mqtt, &tenant, Connect::persistent(Level::V5, "watcher"))?;
-        subscribe(&mut watcher, "last/#")?;
-        let mut devices = Vec::new();
-        for (user, delay) in [("removed", DELAY), ("kept", DELAY + 1)] {
-            let will = Some(Will { topic: &format!("last/{user}"), payload: user, delay });
-            devices.push(connect(site, mqtt, &tenant, Connect { will, ..Connect::persistent(Level::V5, user) })?);
-        }
-        let lost = Instant::now();
-        drop(devices);
-        site.insist(&["acl", "set", &file.to_string_lossy()])?;
-        let is_in_time = lost.elapsed() < Duration::from_secs(DELAY.into());
-        remove_user(site, &tenant, "removed")?;
-        let first = site.beside_clients(TIMEOUT, move || watcher.message())??;
-        if is_in_time && first.payload != "kept" {
-            site.load.report(Breach::Access, "the denied will of a removed user was published".to_owned());
-        }
-        site.insist(&["acl", "clear"])?;
-        site.insist(&["tenant", "delete", &tenant, "--yes"])
     })
 }
 

@@ -6,7 +6,7 @@ use super::service::Service;
 use super::site::{FIRST_REGION, TIMEOUT};
 use super::steps::Step;
 use super::survivors::SLOW_ACCEPTS;
-use super::{names, streams};
+use super::{denied_wills, names, streams};
 use crate::lab::cluster::{Cluster, ClusterSetup};
 use crate::lab::net::Net;
 use crate::random::Random;
@@ -34,6 +34,7 @@ pub(super) fn start<'n>(
     let setup = ClusterSetup { voters: 3, disks, moves_sessions: true, ..ClusterSetup::plain(program, nodes) };
     let mut cluster = Cluster::prepare(net, setup, directory)?;
     fs::write(directory.join("jwt.secret"), names::JWT_SECRET)?;
+    denied_wills::reset_listeners(directory)?;
     if plan.list.steps.iter().any(Step::needs_tls) {
         names::add_listener(&mut cluster).map_err(io::Error::other)?;
     }
@@ -44,7 +45,11 @@ pub(super) fn start<'n>(
         net.delay(Duration::from_millis(10), Duration::from_millis(3));
     }
     let launch = |cluster: &mut Cluster<'_>, node: usize| {
-        cluster.change_arguments(arguments(&common_arguments(plan), &format!("node{}", node + 1), FIRST_REGION));
+        cluster.change_arguments(arguments(
+            &common_arguments(plan, directory),
+            &format!("node{}", node + 1),
+            FIRST_REGION,
+        ));
         cluster.launch(node)
     };
     let (mut model, mut order) = (None, (0..nodes).collect::<Vec<_>>());
@@ -87,10 +92,12 @@ pub(super) fn start<'n>(
 }
 
 /// Returns the arguments that all nodes of a run get.
-pub(super) fn common_arguments(plan: &SoakPlan) -> Vec<String> {
+pub(super) fn common_arguments(plan: &SoakPlan, directory: &Path) -> Vec<String> {
     let is_slow = plan.list.steps.iter().any(Step::needs_slow_accepts);
     let rate = is_slow.then(|| format!("-DmqttServiceConfig.server.maxConnPerSec={SLOW_ACCEPTS}"));
-    plan.arguments.iter().cloned().chain(rate).collect()
+    let has_listeners = plan.list.steps.iter().any(Step::needs_listeners);
+    let listeners = has_listeners.then(|| denied_wills::listener_arguments(directory));
+    plan.arguments.iter().cloned().chain(rate).chain(listeners.into_iter().flatten()).collect()
 }
 
 pub(super) fn arguments(common: &[String], name: &str, region: &str) -> Vec<String> {

@@ -110,6 +110,7 @@ impl<'n> Site<'n> {
         if clients.http {
             load.publish_over_http((0..net.hosts()).map(|node| cluster.api(node)).collect(), clients, RUN);
         }
+        let arguments = setup::common_arguments(plan, cluster.directory());
         Ok(Self {
             cluster,
             load,
@@ -133,7 +134,7 @@ impl<'n> Site<'n> {
             region: FIRST_REGION,
             regions: vec![FIRST_REGION; net.hosts()],
             remote: None,
-            arguments: setup::common_arguments(plan),
+            arguments,
             list: plan.list.clone(),
             due: None,
             fault: None,

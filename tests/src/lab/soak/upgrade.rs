@@ -1,6 +1,7 @@
 //! Upgrades the nodes from an older release, while operators change access and nodes are killed.
 
 use super::access::{self, SPREADS};
+use super::denied_wills;
 use super::disasters::recover_cut_off;
 use super::faults::FaultKind;
 use super::pending::happens;
@@ -31,6 +32,10 @@ pub(super) fn play(site: &mut Site<'_>, old: &Path, new: &Path) -> io::Result<()
     site.until_ready()?;
     // Otherwise, a loss in the older release would look like one in the upgrade.
     access::check(site)?;
+    let has_jwts = site.setup.is("jwt", "yes");
+    if has_jwts {
+        denied_wills::leave_before_upgrade(site)?;
+    }
     let nodes = site.draw_members(usize::MAX);
     let rollback = [(nodes[0], new), (nodes[0], old)];
     // `RecoveryBalancer` could fork the history during such a long fault.
@@ -75,6 +80,9 @@ pub(super) fn play(site: &mut Site<'_>, old: &Path, new: &Path) -> io::Result<()
         change_access(site, &mut number)?;
         let leader = site.cluster.leader("dist").unwrap_or(nodes[0]);
         crash(site, leader)?;
+    }
+    if has_jwts {
+        denied_wills::deny_after_upgrade(site)?;
     }
     if link == "old-node" { join_old_node(site, old, new) } else { Ok(()) }
 }

@@ -1,0 +1,181 @@
+//! Revokes access while wills wait for their delay. A denied will must be dropped, and an allowed one published (P8).
+
+use super::names::sign;
+use super::revocations::{connect, remove_user, subscribe};
+use super::site::{Site, TIMEOUT};
+use super::tenants::PASSWORD;
+use crate::Client;
+use crate::lab::findings::Breach;
+use crate::wire::{Connect, Level, Will};
+use mqtt_auth::{HashCost, hash_password};
+use serde_json::json;
+use std::net::SocketAddr;
+use std::path::Path;
+use std::time::{Duration, Instant};
+use std::{fs, io};
+
+const RULES: &str = "rules: [{deny: publish, topics: last/removed}, {allow: all, topics: ['#', '$stream/#']}]";
+/// Listeners with their own users and rules, and their ports.
+const LISTENERS: [(&str, u16); 2] = [("apps", 1884), ("mobile", 1885)];
+/// Users with a will each. The first one loses its access.
+const USERS: [&str; 2] = ["removed", "kept"];
+/// Delay in seconds of a will that is published only because its session ends.
+const FOR_EVER: u32 = 86_400;
+
+/// Revokes the access of a client whose will is waiting. The next will must be the first to arrive.
+pub(super) fn play(site: &mut Site<'_>) -> io::Result<()> {
+    match site.step.get("by") {
+        "disconnect" => site.without_fault(super::service::disconnect_during_check),
+        "listener" => site.without_fault(deny_at_listener),
+        _ => site.without_fault(deny_in_tenant),
+    }
+}
+
+fn with_will<'a>(user: &'a str, topic: &'a str, delay: u32) -> Connect<'a> {
+    Connect { will: Some(Will { topic, payload: user, delay }), ..Connect::persistent(Level::V5, user) }
+}
+
+fn set_rules(site: &mut Site<'_>) -> io::Result<()> {
+    let file = site.cluster.directory().join("acl.yml");
+    fs::write(&file, RULES)?;
+    site.insist(&["acl", "set", &file.to_string_lossy()])
+}
+
+/// Waits for the first will. If the revocation came `in_time`, it must be the allowed one.
+fn check_first(site: &mut Site<'_>, mut watcher: Client, in_time: bool) -> io::Result<()> {
+    let first = site.beside_clients(TIMEOUT, move || watcher.message())??;
+    if in_time && first.payload != "kept" {
+        site.load.report(Breach::Access, "a will was published after its access was revoked".to_owned());
+    }
+    Ok(())
+}
+
+/// Bans the username that a tenant's client has sent, or denies the topic of its will and removes its user.
+fn deny_in_tenant(site: &mut Site<'_>) -> io::Result<()> {
+    const DELAY: u32 = 3;
+    let (tenant, node) = (site.fresh_name(), site.draw_working()?);
+    let mqtt = site.cluster.mqtt(node);
+    let mut watcher = connect(site, mqtt, &tenant, Connect::persistent(Level::V5, "watcher"))?;
+    subscribe(&mut watcher, "last/#")?;
+    let mut devices = Vec::new();
+    for (user, delay) in USERS.into_iter().zip(DELAY..) {
+        devices.push(connect(site, mqtt, &tenant, with_will(user, &format!("last/{user}"), delay))?);
+    }
+    let lost = Instant::now();
+    let is_in_time = || lost.elapsed() < Duration::from_secs(DELAY.into());
+    drop(devices);
+    if site.step.is("by", "ban") {
+        site.insist(&["ban", "add", "user", &format!("{tenant}/removed"), "--tenant", &tenant])?;
+        check_first(site, watcher, is_in_time())?;
+    } else {
+        set_rules(site)?;
+        let in_time = is_in_time();
+        remove_user(site, &tenant, "removed")?;
+        check_first(site, watcher, in_time)?;
+        site.insist(&["acl", "clear"])?;
+    }
+    site.insist(&["tenant", "delete", &tenant, "--yes"])
+}
+
+fn write_files(directory: &Path, listener: &str, users: &[&str], rules: &str) -> io::Result<()> {
+    let hash = hash_password(PASSWORD.as_bytes(), HashCost::minimal()).map_err(io::Error::other)?;
+    let users: Vec<_> = users.iter().map(|user| format!("{user}:{hash}\n")).collect();
+    [("txt", users.concat().as_str()), ("yml", rules)].into_iter().try_for_each(|(extension, text)| {
+        // A node that starts meanwhile must not read half a file.
+        let draft = directory.join("draft");
+        fs::write(&draft, text)?;
+        fs::rename(draft, directory.join(listener).with_extension(extension))
+    })
+}
+
+/// Writes the files of the [`LISTENERS`], with all [`USERS`] and no restrictions.
+pub(super) fn reset_listeners(directory: &Path) -> io::Result<()> {
+    LISTENERS
+        .iter()
+        .try_for_each(|(name, _)| write_files(directory, name, &USERS, "rules: [{allow: all, topics: '#'}]"))
+}
+
+/// Returns the arguments that give a node the [`LISTENERS`].
+pub(super) fn listener_arguments(directory: &Path) -> Vec<String> {
+    let settings = LISTENERS.into_iter().flat_map(|(name, port)| {
+        let file = |extension| directory.join(name).with_extension(extension).display().to_string();
+        let values = [
+            ("host", "0.0.0.0".to_owned()),
+            ("port", port.to_string()),
+            ("auth.usersFile", file("txt")),
+            ("auth.aclFile", file("yml")),
+        ];
+        values.map(|(key, value)| format!("-DmqttServiceConfig.server.listeners.{name}.{key}={value}"))
+    });
+    settings.chain(["-Dauth.reloadIntervalSec=1".to_owned()]).collect()
+}
+
+/// Removes a user from the files of one listener, and denies its will there. The other listener must not allow it.
+fn deny_at_listener(site: &mut Site<'_>) -> io::Result<()> {
+    let ((listener, port), directory) = (LISTENERS[1], site.cluster.directory().to_owned());
+    let node = site.draw_working()?;
+    let mqtt = site.cluster.mqtt(node);
+    until_removed_user_is(site, port, true)?;
+    for user in USERS {
+        let topic = format!("last/{user}");
+        let connect = Connect { login: Some((user, PASSWORD)), ..with_will(user, &topic, FOR_EVER) };
+        drop(Client::connect(SocketAddr::new(mqtt.ip(), port), &connect)?);
+    }
+    write_files(&directory, listener, &USERS[1..], RULES)?;
+    until_removed_user_is(site, port, false)?;
+    end_sessions(site, SocketAddr::new(mqtt.ip(), LISTENERS[0].1), mqtt, |_| PASSWORD.to_owned())?;
+    reset_listeners(&directory)
+}
+
+/// Waits until all members admit the user `removed` at this port, or refuse it.
+fn until_removed_user_is(site: &mut Site<'_>, port: u16, admitted: bool) -> io::Result<()> {
+    let probe = Connect { login: Some((USERS[0], PASSWORD)), ..Connect::clean(Level::V5, "probe-of-listener") };
+    site.until(TIMEOUT, |site| {
+        let mut addresses = site.members.iter().map(|node| SocketAddr::new(site.cluster.mqtt(*node).ip(), port));
+        let expected = if admitted { 0 } else { 0x86 };
+        let behind = addresses.find(|at| Client::refused(*at, &probe).ok() != Some(expected));
+        Ok(behind.map(|at| format!("{at} has not reloaded its users")))
+    })
+}
+
+/// Makes the wills of the [`USERS`] due by ending their sessions `at` a listener, and checks them.
+fn end_sessions(
+    site: &mut Site<'_>,
+    at: SocketAddr,
+    mqtt: SocketAddr,
+    password: impl Fn(&str) -> String,
+) -> io::Result<()> {
+    let mut watcher = Client::connect(mqtt, &Connect::clean(Level::V5, "watcher-of-wills"))?;
+    subscribe(&mut watcher, "last/#")?;
+    for user in USERS {
+        let password = password(user);
+        let connect = Connect { login: Some((user, &password)), ..Connect::clean(Level::V5, user) };
+        site.until(TIMEOUT, |_| {
+            Ok(Client::connect(at, &connect).and_then(Client::disconnect).err().map(|it| it.to_string()))
+        })?;
+    }
+    check_first(site, watcher, true)
+}
+
+fn jwt(user: &str) -> String {
+    sign(json!({"aud": "mqtt", "tenant": "default", "sub": user}))
+}
+
+/// Leaves wills of clients with JWTs, while the nodes run the older release.
+pub(super) fn leave_before_upgrade(site: &mut Site<'_>) -> io::Result<()> {
+    USERS.into_iter().try_for_each(|user| {
+        site.retry(move |mqtt, _| {
+            let (topic, jwt) = (format!("last/{user}"), jwt(user));
+            Client::connect(mqtt, &Connect { login: Some((user, &jwt)), ..with_will(user, &topic, FOR_EVER) }).map(drop)
+        })
+    })
+}
+
+/// Denies one of the wills of [`leave_before_upgrade`].
+pub(super) fn deny_after_upgrade(site: &mut Site<'_>) -> io::Result<()> {
+    set_rules(site)?;
+    let node = site.draw_working()?;
+    let mqtt = site.cluster.mqtt(node);
+    end_sessions(site, mqtt, mqtt, jwt)?;
+    site.insist(&["acl", "clear"])
+}
