@@ -993,6 +993,22 @@ fn the_restored_queue_of_a_bridge_stays_when_another_tenants_bridge_with_its_nam
 }
 
 #[test]
+fn no_new_tenant_gets_what_a_restore_has_brought_back_of_a_deleted_one() -> io::Result<()> {
+    let node = Node::start_default()?;
+    let (create, delete) = (["tenant", "set", "acme", "Enabled=new"], ["tenant", "delete", "acme", "--yes"]);
+    for add in [["token", "add", "old", "--role", "view"], ["stream", "create", "old", "old/#", "--max-size=1MB"]] {
+        run(&node, &create)?;
+        run(&node, &[&add[..], &["--tenant", "acme"]].concat())?;
+        run(&node, &["backup", "create", add[0], "--tenant", "acme"])?;
+        run(&node, &delete)?;
+        run(&node, &["restore", add[0], "--tenant", "acme"])?;
+        assert!(refused(&node, &create)?.contains("already exists"), "{add:?}");
+        run(&node, &delete)?;
+    }
+    run(&node, &create).map(drop)
+}
+
+#[test]
 fn a_backup_or_restore_that_omits_the_cluster_acl_says_so() -> io::Result<()> {
     let node =
         Node::start(NodeSetup { top: "auth: { providers: [clusterUsers] }\n".to_owned(), ..NodeSetup::default() })?;

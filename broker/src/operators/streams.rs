@@ -156,6 +156,11 @@ impl Nodes {
         Ok(deleted)
     }
 
+    pub(super) async fn has_streams(&self, tenant: &TenantId) -> Result<bool, AskError> {
+        Ok(self.node.inbox.streams().are_known()
+            && all(&self.services.streams.catalog().await?).any(|view| view.stream.tenant == *tenant))
+    }
+
     /// Parses a place in a stream, such as `first`, `-1h` or a date.
     fn place(&self, text: &str) -> Result<Start, AskError> {
         let today = self.node.today();

@@ -4,7 +4,7 @@ use super::{Nodes, ending};
 use crate::services::deleted_data;
 use crate::services::editor::Editor;
 use crate::services::errors::refused;
-use crate::services::tenants::{begin_deletion, confirm_deletion, finish_deletion};
+use crate::services::tenants::{TenantData, begin_deletion, confirm_deletion, finish_deletion};
 use base_types::{Message, QoS, TenantId};
 use bytes::Bytes;
 use futures_util::future::join_all;
@@ -121,9 +121,17 @@ impl Nodes {
         if let Some(quota) = self.services.tenants.quota_after(&id, &changes) {
             self.services.streams.check_quotas(|tenant| (*tenant == id).then_some(quota))?;
         }
-        self.services.tenants.change(editor, &id, changes).await?;
+        self.services.tenants.change(editor, &id, changes, Box::pin(self.data_of(&id))).await?;
         // A tenant without data is forgotten with its last setting.
         Ok(self.describe(&self.node.tenants.find(&id)))
+    }
+
+    async fn data_of(&self, id: &TenantId) -> Result<TenantData, AskError> {
+        let Node { inbox, retain, .. } = &*self.node;
+        inbox.linearize().await.map_err(failed)?;
+        retain.fresh().await.map_err(failed)?;
+        let has_data = inbox.count_of(id) > 0 || retain.usage_of(id).topics > 0 || self.has_streams(id).await?;
+        Ok(if has_data { TenantData::Possible } else { TenantData::Absent })
     }
 
     pub(super) async fn disable_tenant(&self, editor: &Editor<'_>, name: String) -> Result<(), AskError> {

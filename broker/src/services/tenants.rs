@@ -57,6 +57,14 @@ pub(crate) struct TenantSettings {
     knows_changes: AtomicBool,
 }
 
+/// Whether a tenant has sessions, retained messages or streams.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum TenantData {
+    /// A quorum has confirmed that there are none.
+    Absent,
+    Possible,
+}
+
 fn key(tenant: &TenantId, name: &str) -> Key {
     Key::new(Table::Settings, tenant, name)
 }
@@ -82,15 +90,24 @@ pub(crate) fn is_disabled(draft: &mut Draft<'_>, tenant: &TenantId) -> bool {
 }
 
 /// Refuses to create a tenant that is disabled, even if that is committed while the change runs. The name of a deleted
-/// tenant is free once its users are gone. `in_file` has the tenant's own values in the configuration file.
-fn refuse_if_disabled(draft: &mut Draft<'_>, tenant: &TenantId, in_file: Option<&Overrides>) -> Result<(), AskError> {
+/// tenant is free only if nothing is left of it: its deletion may be unfinished, or a restore may have undone it.
+/// `in_file` has the tenant's own values in the configuration file.
+fn refuse_if_disabled(
+    draft: &mut Draft<'_>,
+    tenant: &TenantId,
+    in_file: Option<&Overrides>,
+    data: TenantData,
+) -> Result<(), AskError> {
     let in_file = in_file.into_iter().flatten().rfind(|(name, _)| setting_name(name) == ENABLED);
     let is_disabled = match draft.get(&key(tenant, ENABLED)) {
         Some(row) => disables(&row.value),
         None => in_file.is_some_and(|(_, value)| disables(&json!(value).to_string())),
     };
     let is_deleted = draft.get(&deletion_of(tenant)).is_some_and(|row| row.value == DELETED);
-    if !is_disabled || is_deleted && draft.peek_all(Table::Users, tenant).is_empty() {
+    let tables = [Table::Users, Table::Tokens, Table::Bans];
+    let is_gone =
+        is_deleted && data == TenantData::Absent && tables.iter().all(|it| draft.peek_all(*it, tenant).is_empty());
+    if !is_disabled || is_gone {
         return Ok(());
     }
     Err(AskError::conflict(format!("the tenant {:?} already exists, and is disabled", tenant.as_str())))
@@ -223,12 +240,14 @@ impl TenantSettings {
         self.view.cached_row(&deletion_of(tenant)).filter(|row| row.value == REUSED).map(|row| row.changed)
     }
 
-    /// Changes settings of a tenant. `None` returns to the value in the configuration.
+    /// Changes settings of a tenant. `None` returns to the value in the configuration. `data` is awaited only before a
+    /// deleted tenant is created again.
     pub(crate) async fn change(
         &self,
         editor: &Editor<'_>,
         tenant: &TenantId,
         changes: BTreeMap<String, Option<String>>,
+        data: impl Future<Output = Result<TenantData, AskError>>,
     ) -> Result<(), AskError> {
         let mut changes: BTreeMap<_, _> =
             changes.into_iter().map(|(name, value)| (setting_name(&name), value)).collect();
@@ -236,12 +255,14 @@ impl TenantSettings {
         if is_new {
             changes.insert(ENABLED.to_owned(), Some("true".to_owned()));
         }
+        let is_deleted = self.view.cached_row(&deletion_of(tenant)).is_some_and(|row| row.value == DELETED);
+        let data = if is_new && is_deleted { data.await? } else { TenantData::Possible };
         let names: Vec<&str> = changes.keys().map(String::as_str).collect();
         let what = format!("set {} for the tenant {:?}", names.join(", "), tenant.as_str());
         let changed = editor.edit(&what, |draft| {
             if is_new {
                 let in_file = self.in_file.lock().get(tenant).cloned();
-                refuse_if_disabled(draft, tenant, in_file.as_ref())?;
+                refuse_if_disabled(draft, tenant, in_file.as_ref(), data)?;
             }
             self.plan(draft, tenant, &changes)
         });
@@ -408,7 +429,7 @@ mod tests {
 
         let (acme, editor) = (TenantId::new("acme").unwrap(), Editor::committing(&leader, None));
         let create = |draft: &mut Draft<'_>| -> Result<(), AskError> {
-            refuse_if_disabled(draft, &acme, None)?;
+            refuse_if_disabled(draft, &acme, None, TenantData::Absent)?;
             draft.put(key(&acme, ENABLED), json!("true").to_string(), None);
             Ok(())
         };
@@ -455,7 +476,9 @@ mod tests {
                 });
                 enabled.await.unwrap();
             }
-            let created = editor.edit("create", |draft| refuse_if_disabled(draft, &acme, Some(&in_file))).await;
+            let created = editor
+                .edit("create", |draft| refuse_if_disabled(draft, &acme, Some(&in_file), TenantData::Absent))
+                .await;
             assert_eq!(created.is_err(), is_refused, "{value} {is_set}");
         }
     }
