@@ -112,7 +112,10 @@ impl Node {
                 let names = self.will_authors(client, owner, rules, name_tag);
                 names.iter().any(|it| self.access.allows_will(it, rules, listener, will)) && !self.are_banned(names)
             }
-            None => self.principals(client, owner).iter().any(allows) && !self.is_banned(client, owner),
+            None => {
+                let names = self.prefer_listed(self.principals(client, owner));
+                names.iter().any(allows) && !self.are_banned(names)
+            }
         };
         let ban = self.bans.find(&client.tenant, "", &[&sender.username], sender.address, self.calendar.wall());
         is_allowed && ban.is_none() && !is_chain_revoked(&self.tls, &sender.certificates)
