@@ -142,8 +142,10 @@ impl Metadata {
                 self.migration.wait_because(obstacle);
             } else if let Some(membership) = &self.membership {
                 // Only the id finds a node that gossip has forgotten.
-                let name = |node| {
-                    format!("{} (if it is gone, run `hermod evict {node}` here)", membership.status.name_of(node))
+                let evicted = membership.status.evicted();
+                let name = |node| match (membership.status.name_of(node), evicted.iter().any(|it| it.node == node)) {
+                    (name, true) => format!("{name} (evicted, but it still has replicas; add a node to replace it)"),
+                    (name, false) => format!("{name} (if it is gone, run `hermod evict {node}` here)"),
                 };
                 let names: Vec<_> = awaited_nodes(&membership.status).into_iter().map(name).collect();
                 let awaited = Some(names).filter(|names| !names.is_empty());
