@@ -367,6 +367,9 @@ fn change_one_password(site: &mut Site<'_>, removal_millis: u64) -> io::Result<(
 
 /// Removes a connected user, and adds another with the same name at once. The old client must not stay connected.
 pub(super) fn reuse_name(site: &mut Site<'_>) -> io::Result<()> {
+    if site.step.is("of", "restored-tenant") {
+        return site.without_fault(super::successors::create_over_restored);
+    }
     if site.step.is("of", "client") {
         return site.without_fault(super::survivors::reuse_client_id);
     }

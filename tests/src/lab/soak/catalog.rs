@@ -208,7 +208,7 @@ pub(super) static KINDS: &[Kind] = &[
         Access,
         access::reuse_name,
         &[
-            ("of", &["user", "client", "abandoned-client", "waiting-client", "tenant"]),
+            ("of", &["user", "client", "abandoned-client", "waiting-client", "tenant", "restored-tenant"]),
             ("node", &["cut-off", "suspended"]),
         ],
     ),

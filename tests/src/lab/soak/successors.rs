@@ -172,3 +172,19 @@ fn keep_publishing(mqtt: SocketAddr, user: &str, qos: u8, retain: bool) -> io::R
     }
     Ok(())
 }
+
+/// Restores the data of a deleted tenant that has no users. No new tenant may get its name until it is deleted again.
+pub(super) fn create_over_restored(site: &mut Site<'_>) -> io::Result<()> {
+    let (tenant, file) = (site.fresh_name(), site.fresh_file());
+    let (delete, create) = (["tenant", "delete", &tenant, "--yes"], ["tenant", "set", &tenant, "Enabled=new"]);
+    site.insist(&create)?;
+    let message = json!({"topic": "old", "payload": "secret", "qos": 1, "retain": true});
+    ask(site, format!("POST /api/v1/publish?tenant={tenant}"), message)?;
+    site.insist(&["backup", "create", &file, "--tenant", &tenant])?;
+    site.insist(&delete)?;
+    site.insist(&["restore", &file, "--tenant", &tenant])?;
+    if site.run(&create)?.0 {
+        site.load.report(Breach::Access, "a new tenant gets the restored data of a deleted one".to_owned());
+    }
+    [delete, create, delete].iter().try_for_each(|command| site.insist(command))
+}

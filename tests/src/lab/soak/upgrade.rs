@@ -55,6 +55,7 @@ pub(super) fn play(site: &mut Site<'_>, old: &Path, new: &Path) -> io::Result<()
             revoke_beside_evicted_node(site, &mut number, nodes[0], nodes[1])?;
         }
         if is_last {
+            require_commit_at_old_node(site, node)?;
             // An upgraded node commits revocations only while all nodes run.
             change_access(site, &mut number)?;
             access::check(site)?;
@@ -375,6 +376,16 @@ fn revoke_beside_evicted_node(
     access::revoke_at(site, revokes)?;
     crash(site, evicted)?;
     access::check(site)
+}
+
+/// Checks that the new program doesn't report a commit through a node of the older release, which can't confirm one.
+fn require_commit_at_old_node(site: &mut Site<'_>, node: usize) -> io::Result<()> {
+    let command = site.cluster.command_as("ban", node, &["ban", "add", "client", "nobody", "--require-commit"])?;
+    if site.outcome(command)?.0 {
+        site.load
+            .report(Breach::Access, format!("`--require-commit` succeeds at host {}, which is not upgraded", node + 1));
+    }
+    Ok(())
 }
 
 /// Kills a node within two seconds, starts it again, and waits until all nodes are ready.
