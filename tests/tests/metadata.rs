@@ -441,7 +441,7 @@ fn refuses_damaged_bans(cluster: &mut Cluster<'_>, node: usize) -> io::Result<()
     cluster.launch(node)?;
     wait_until("the node exits", LIMIT, || Ok(cluster.left(node)?.is_some_and(|status| status.code() == Some(1))))?;
     let log = fs::read_to_string(cluster.log(node))?;
-    assert!(log.contains("bans.json is damaged") && log.contains("from another node"), "{log}");
+    assert!(log.contains("bans.json is damaged") && log.contains("from a current member"), "{log}");
     assert_eq!(fs::read_to_string(file)?, damaged);
     Ok(())
 }
