@@ -37,7 +37,7 @@ impl WillRights {
         WallMs(kind << KIND_SHIFT | u64::from(self.listener.0) << LISTENER_SHIFT | u64::from(low))
     }
 
-    /// Returns `None` for the will of a bridge, and for one that release 0.3.0 has stored.
+    /// Returns `None` for a will that release 0.3.0 has stored.
     pub(super) fn of(will: &Message) -> Option<Self> {
         let WallMs(stored) = will.expires_at?;
         let (low, listener) = (stored as u32, (stored >> LISTENER_SHIFT) as u32 % (1 << ListenerTag::BITS));

@@ -76,7 +76,7 @@ impl Access {
         own.or((tag != as_own && tag != ListenerTag::UNKNOWN).then_some(self))
     }
 
-    /// Returns the rules for the will of a connected client, or `None` for a bridge.
+    /// Returns the rules for the will of a connected client, or `None` if its login is unknown.
     #[must_use]
     pub fn will_rules(&self, client: &Principal, will: &Message) -> Option<WillRules> {
         let accepted = client.accepted.as_ref()?;
