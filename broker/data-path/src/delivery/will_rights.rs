@@ -9,7 +9,7 @@ use std::sync::Arc;
 const LISTENER_SHIFT: u32 = u32::BITS;
 const KIND_SHIFT: u32 = LISTENER_SHIFT + ListenerTag::BITS;
 
-/// What a node needs to know about the login of a client when its will is due.
+/// Facts about the login of a client that a node needs when its will is due.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct WillRights {
     pub(super) rules: WillRules,
