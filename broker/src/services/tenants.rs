@@ -110,7 +110,8 @@ fn refuse_if_disabled(
     if !is_disabled || is_gone {
         return Ok(());
     }
-    Err(AskError::conflict(format!("the tenant {:?} already exists, and is disabled", tenant.as_str())))
+    let advice = if is_deleted { "; its deletion is unfinished or was undone, so delete it again first" } else { "" };
+    Err(AskError::conflict(format!("the tenant {:?} already exists, and is disabled{advice}", tenant.as_str())))
 }
 
 /// Returns whether a tenant is deleted and still disabled. Deletions are not recorded until the tables are imported.
