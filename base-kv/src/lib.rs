@@ -54,6 +54,6 @@ pub use config::{AckPolicy, Durability, KvConfig};
 pub use copying::{CopyProgress, CopyStep};
 pub use data_dir::OpenError;
 pub use host::{ExecuteError, Host};
-pub use log_format::LogFormat;
+pub use log_format::{LogFormat, ReportedFormats};
 pub use range::{Range, RangeMembers, RangeSpec};
 pub use stats::{HostStats, KvObserver, RangeStats, Role};

@@ -7,8 +7,16 @@ use base_types::NodeId;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, OnceLock};
 
-/// Returns the format that another node writes.
-type Reports = Box<dyn Fn(NodeId) -> u32 + Send + Sync>;
+/// Formats of Raft log entries that another node has reported.
+#[derive(Clone, Copy, Debug)]
+pub struct ReportedFormats {
+    /// Newest format that the node can read.
+    pub reads: u32,
+    /// Format that the node writes.
+    pub writes: u32,
+}
+
+type Reports = Box<dyn Fn(NodeId) -> ReportedFormats + Send + Sync>;
 
 /// Formats of a node's Raft log entries: the newest one that the node may write, and the one that a build must be able
 /// to read to open the data directory.
@@ -66,16 +74,24 @@ impl LogFormat {
         Ok(())
     }
 
-    /// Sets the function that returns the format that another node writes, or the first format if that is unknown.
-    /// Without it, this node never falls back. Only the first call has an effect.
-    pub fn compare_with(&self, written_by: impl Fn(NodeId) -> u32 + Send + Sync + 'static) {
-        drop(self.reports.set(Box::new(written_by)));
+    /// Sets the function that returns the formats of another node, or the first format if they are unknown. Without it,
+    /// this node never falls back, and leaves out no node. Only the first call has an effect.
+    pub fn compare_with(&self, reported_by: impl Fn(NodeId) -> ReportedFormats + Send + Sync + 'static) {
+        drop(self.reports.set(Box::new(reported_by)));
+    }
+
+    /// Returns whether this node has switched to the newest format without `node`. Such a node can't catch up, so it
+    /// doesn't know whose access was revoked since.
+    #[must_use]
+    pub fn has_left_out(&self, node: NodeId) -> bool {
+        self.may_write(NEWEST_LOG_FORMAT)
+            && self.reports.get().is_some_and(|reported_by| reported_by(node).reads < NEWEST_LOG_FORMAT)
     }
 
     /// Stops writing any newer format than `leader` does. Call it before this node gets its first replica from that
     /// leader.
     pub(crate) async fn fall_back_to(&self, leader: NodeId) -> Result<(), KvError> {
-        let Some(format) = self.reports.get().map(|written_by| written_by(leader)) else { return Ok(()) };
+        let Some(format) = self.reports.get().map(|reported_by| reported_by(leader).writes) else { return Ok(()) };
         if self.writes.fetch_min(format, Ordering::Relaxed) > format {
             tracing::info!(format, %leader, "this node falls back to the Raft log format of node {leader}, whose cluster it joins");
         }
@@ -107,7 +123,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let open = || LogFormat::new(Some(Arc::new(DataDir::open(directory.path(), NodeId(9)).unwrap())));
         let format = open();
-        format.compare_with(|node| u32::try_from(node.0).unwrap());
+        format.compare_with(|node| ReportedFormats { reads: NEWEST_LOG_FORMAT, writes: node.0.try_into().unwrap() });
         format.allow(4).await.unwrap();
         format.fall_back_to(NodeId(5)).await.unwrap();
         assert_eq!(format.writes(), 4);

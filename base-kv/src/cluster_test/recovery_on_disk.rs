@@ -3,11 +3,13 @@
 
 use super::harness::{Journal, SOON, command, lead, soon, until, with_all_votes, with_learner};
 use super::recovery::{order, sorted};
-use crate::{ExecuteError, Host, KvConfig, Range, RangeSpec};
+use crate::raft::Proposal;
+use crate::raft::wire::{Address, kind};
+use crate::{ExecuteError, Host, KvConfig, Range, RangeSpec, ReportedFormats};
 use base_kv_api::balance::{Command, Role};
 use base_kv_api::{MutateError, NEWEST_LOG_FORMAT, OLDEST_LOG_FORMAT, RangeClient, RangeId};
-use base_rpc::MemHub;
-use base_types::{Incarnation, NodeId, NodeRun, SystemClock};
+use base_rpc::{Lane, MemHub, Mesh, Service};
+use base_types::{Incarnation, NodeId, NodeRun, SystemClock, WallMs};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -76,6 +78,24 @@ async fn a_node_proposes_nothing_until_all_nodes_can_read_its_commands() {
     host.log_format().allow(OLDEST_LOG_FORMAT).await.unwrap();
     soon(waits).await.unwrap();
     assert_eq!(soon(range.mutate(command(1))).await, Ok(command(1)));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn after_the_switch_a_leader_accepts_older_proposals_only_from_upgraded_nodes() {
+    let (hub, dir) = (MemHub::default(), tempfile::tempdir().unwrap());
+    let (host, range) = open(&hub, dir.path(), 1, 1).await;
+    host.log_format().compare_with(|node| ReportedFormats { reads: node.0.try_into().unwrap(), writes: 4 });
+    host.execute("inbox", Command::Bootstrap { id: 0 }).await.unwrap();
+    soon(range.ready()).await;
+    let view = host.replicas("inbox").remove(0);
+    let mut proposal = Address { range: view.range, from: view.replica, to: view.replica }.head(kind::PROPOSE, 0);
+    proposal.extend_from_slice(&Proposal::without_proposer(&command(1), WallMs(1)).0);
+    let proposal = proposal.freeze();
+    for (reads, is_answered) in [(NEWEST_LOG_FORMAT - 1, false), (NEWEST_LOG_FORMAT, true)] {
+        let sender = hub.enter(NodeRun { node: NodeId(reads.into()), incarnation: Incarnation(1) });
+        let reply = sender.call(NodeId(1), Lane::Data, Service::RANGE, proposal.clone(), SOON).await;
+        assert_eq!(reply.is_ok(), is_answered, "{reply:?}");
+    }
 }
 
 async fn recover(host: &Host) -> RangeId {

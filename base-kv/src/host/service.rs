@@ -47,7 +47,13 @@ pub(super) fn serve(inner: &Arc<Inner>) {
         })
     };
     mesh.serve(Service::RAFT, handler(raft));
-    mesh.serve(Service::RANGE, handler(range));
+    let (log_format, range) = (Arc::clone(&inner.shared.log_format), handler(range));
+    let range = move |from: NodeRun, body: Bytes, reply: Reply| {
+        if !wire::is_older_proposal(&body) || !log_format.has_left_out(from.node) {
+            range(from, body, reply);
+        }
+    };
+    mesh.serve(Service::RANGE, Arc::new(range));
     mesh.serve(Service::REPLICA, handler(replica));
     let heartbeats = inner.shared.network.heartbeats.clone();
     let links = move |from: NodeRun, _: Bytes, reply: Reply| reply.send(heartbeats.slowest_reply(from.node));

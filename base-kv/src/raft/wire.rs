@@ -143,6 +143,11 @@ pub(crate) fn format_of(message: &[u8]) -> Option<u32> {
     message.first().map(|first| u32::from(*first)).filter(|format| *format >= NAMED_FORMAT)
 }
 
+/// Returns whether a message is a proposal of a node that doesn't write a named log format.
+pub(crate) fn is_older_proposal(message: &[u8]) -> bool {
+    message.starts_with(&[VERSION, kind::PROPOSE])
+}
+
 /// Splits a message into its kind and the rest.
 pub(crate) fn opened(message: Bytes) -> Result<(u8, Reader), WireError> {
     let is_readable = format_of(&message).is_some_and(|format| format <= NEWEST_LOG_FORMAT);

@@ -20,7 +20,7 @@ use super::lineage::STORE;
 use super::shared_settings::SharedSettings;
 use super::status::Status;
 use base_cluster::{Cluster, Facts, Members};
-use base_kv::{Host, LogFormat, OpenError};
+use base_kv::{Host, LogFormat, OpenError, ReportedFormats};
 use base_kv_api::balance::RegionState;
 use base_kv_api::{NEWEST_LOG_FORMAT, OLDEST_LOG_FORMAT, RangeId};
 use base_types::NodeId;
@@ -52,7 +52,10 @@ fn own(format: &LogFormat) -> LogFormats {
 /// Publishes the formats of this node, and lets it compare them with those of other nodes.
 pub(super) fn connect(cluster: &Cluster, host: &Host) {
     let facts = cluster.facts();
-    host.log_format().compare_with(move |node| published(&facts.borrow(), node).writes);
+    host.log_format().compare_with(move |node| {
+        let LogFormats { reads, writes, .. } = published(&facts.borrow(), node);
+        ReportedFormats { reads, writes }
+    });
     publish(cluster, host);
 }
 

@@ -246,6 +246,9 @@ impl Membership {
     /// announcements of client connections only to the nodes in this list.
     pub(crate) async fn follow_members(self: Arc<Self>, node: Arc<Node>, stop: CancellationToken) {
         let (mut members, mut facts) = (self.cluster.members(), self.cluster.facts());
+        let host = Arc::downgrade(&self.status.host);
+        node.other_nodes
+            .refuse_messages_of(move |other| host.upgrade().is_some_and(|it| it.log_format().has_left_out(other)));
         let mut met: BTreeSet<NodeRun> = BTreeSet::new();
         loop {
             let live: BTreeSet<NodeRun> = members.borrow_and_update().live_peers().map(|member| member.run).collect();

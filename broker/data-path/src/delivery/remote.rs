@@ -70,6 +70,7 @@ pub struct OtherNodes {
     retries: Mutex<Retries>,
     retaining: Retaining,
     node: OnceLock<Weak<Node>>,
+    is_left_out: OnceLock<Box<dyn Fn(NodeId) -> bool + Send + Sync>>,
 }
 
 #[derive(Clone, Debug)]
@@ -82,8 +83,19 @@ impl OtherNodes {
     /// Creates the object that exchanges messages with other nodes. It refuses their messages until
     /// [`OtherNodes::connect`] was called.
     pub(crate) fn new(mesh: Arc<dyn Mesh>, is_in_cluster: bool) -> Arc<Self> {
-        let (alive, known, arrived, latest, retries, retaining, node) = Default::default();
-        let remote = Arc::new(Self { mesh, is_in_cluster, alive, known, arrived, latest, retries, retaining, node });
+        let (alive, known, arrived, latest, retries, retaining, node, is_left_out) = Default::default();
+        let remote = Arc::new(Self {
+            mesh,
+            is_in_cluster,
+            alive,
+            known,
+            arrived,
+            latest,
+            retries,
+            retaining,
+            node,
+            is_left_out,
+        });
         remote.mesh.serve(Service::LIVE, Arc::new(Receiver(Arc::downgrade(&remote))));
         remote.mesh.serve(Service::RECOUNT, Arc::new(Responder(Arc::downgrade(&remote))));
         remote.mesh.serve(Service::RETAINING, Arc::new(LagResponder(Arc::downgrade(&remote))));
@@ -101,6 +113,12 @@ impl OtherNodes {
     /// Returns whether this node belongs to a cluster, even if no other node is alive.
     pub fn is_in_cluster(&self) -> bool {
         self.is_in_cluster
+    }
+
+    /// Refuses the messages of nodes that an upgrade has left out, because their publishers may have lost their access.
+    /// Only the first call has an effect.
+    pub fn refuse_messages_of(&self, is_left_out: impl Fn(NodeId) -> bool + Send + Sync + 'static) {
+        drop(self.is_left_out.set(Box::new(is_left_out)));
     }
 
     /// Sets which other nodes are alive.

@@ -114,7 +114,17 @@ pub(super) static CLUSTER: Kind = Kind {
         ("quotas", &["no", "yes"]),
         (
             "link",
-            &["fast", "slow", "gossip-cut", "stale-node", "old-node", "late-node", "racing-edits", "evicted-node"],
+            &[
+                "fast",
+                "slow",
+                "gossip-cut",
+                "stale-node",
+                "old-node",
+                "late-node",
+                "racing-edits",
+                "evicted-node",
+                "evicted-old-node",
+            ],
         ),
         ("http", &["no", "yes"]),
         ("jwt", &["no", "yes"]),

@@ -1,6 +1,8 @@
 //! Upgrades the nodes from an older release, while operators change access and nodes are killed.
 
-use super::access::{self, SPREADS};
+mod left_out;
+
+use super::access;
 use super::denied_wills;
 use super::disasters::recover_cut_off;
 use super::faults::FaultKind;
@@ -9,11 +11,9 @@ use super::setup;
 use super::site::{Site, TIMEOUT};
 use super::steps::StepList;
 use super::streams::until_replicated;
-use super::tenants::request;
 use crate::lab::findings::Breach;
 use crate::wire::{Connect, Level};
 use crate::{Client, wait_until};
-use serde_json::Value;
 use std::path::Path;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
@@ -62,6 +62,8 @@ pub(super) fn play(site: &mut Site<'_>, old: &Path, new: &Path) -> io::Result<()
         }
         if is_last && link == "late-node" {
             replace_late_node(site, node)?;
+        } else if is_last && link == "evicted-old-node" {
+            left_out::ban_client_of_evicted_node(site, node, nodes[0])?;
         } else {
             site.stop(&[node])?;
         }
@@ -85,7 +87,7 @@ pub(super) fn play(site: &mut Site<'_>, old: &Path, new: &Path) -> io::Result<()
     if has_jwts {
         denied_wills::deny_after_upgrade(site)?;
     }
-    if link == "old-node" { join_old_node(site, old, new) } else { Ok(()) }
+    if link == "old-node" { left_out::join_old_node(site, old, new) } else { Ok(()) }
 }
 
 /// Plays the option `midway` while only one node is upgraded. A node that has switched to the new log format by itself
@@ -281,39 +283,6 @@ fn undo_recovery(site: &mut Site<'_>, node: usize, format: u32) -> io::Result<()
         site.load.report(Breach::Access, "a node admits a banned client while its recovery is undone".to_owned());
     }
     Ok(())
-}
-
-/// Lets an empty node of the older release join after the import, and removes it again. It would accept removed API
-/// tokens, so the upgraded nodes must refuse the requests that it passes on (P14).
-fn join_old_node(site: &mut Site<'_>, old: &Path, new: &Path) -> io::Result<()> {
-    let is_imported = |data: &Path| data.join("archived-settings").is_dir() && !data.join("bans.json").exists();
-    site.until(TIMEOUT, |site| {
-        let waits = site.members.iter().find(|node| !is_imported(&site.cluster.data(**node)));
-        Ok(waits.map(|node| format!("host {} has not finished the import", node + 1)))
-    })?;
-    // The host does not become a member, so no client or command uses it.
-    let host = site.unused_hosts()[0];
-    site.cluster.change_program(old.to_owned());
-    site.start_empty(host, None)?;
-    site.cluster.change_program(new.to_owned());
-    let (api, name) = (site.cluster.api(host), site.names[host].clone());
-    let get = |site: &mut Site<'_>, line: &'static str| site.retry(move |_, _| request(api, line, &Value::Null));
-    site.until(TIMEOUT, |site| {
-        let cluster = get(site, "GET /cluster")?;
-        let alive = cluster["nodes"].as_array().into_iter().flatten().filter(|node| node["state"] == "alive").count();
-        Ok((alive <= site.members.len()).then(|| format!("the old node does not see all others: {cluster}")))
-    })?;
-    let lists_clients = happens(site, SPREADS, |site| {
-        let page = get(site, "GET /api/v1/clients")?;
-        Ok(page["clients"].as_array().into_iter().flatten().any(|client| client["state"] == "connected"))
-    })?;
-    if lists_clients {
-        site.load.report(Breach::Access, "a node of the older release lists the clients of upgraded nodes".to_owned());
-    }
-    site.stop(&[host])?;
-    site.give_up(&[host]);
-    site.insist_unless(&["evict", &name], &["no node has the name"])?;
-    site.cluster.wipe(host)
 }
 
 /// Starts the last node while another one hangs, which delays the import of the users. Meanwhile, a third node loses

@@ -34,6 +34,10 @@ impl Handler for Receiver {
             Ok(batch) => batch,
             Err(error) => return warn_of_unreadable(from, &error),
         };
+        let may_be_older = batch.as_ref().is_some_and(|batch| batch.access_changes == 0);
+        if may_be_older && remote.is_left_out.get().is_some_and(|is_left_out| is_left_out(from.node)) {
+            return;
+        }
         let Delivered { messages, wants_answer, mut answer } = remote.deliver(&node, from, batch);
         if !wants_answer {
             let arrived = remote.count_arrived(from, messages);

@@ -43,6 +43,22 @@ async fn a_message_that_gets_lost_between_two_nodes_is_counted_once() {
     assert_eq!(lost(), 1);
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn messages_of_a_node_that_an_upgrade_has_left_out_are_refused_and_counted() {
+    let cluster = Cluster::start(3).await;
+    let left_out = &cluster.members[1].node;
+    let id = left_out.run.node;
+    cluster.members[0].node.other_nodes.refuse_messages_of(move |node| node == id);
+    let mut subscriber = cluster.connect(0, clean(Version::V5, "subscriber")).await;
+    subscriber.subscribe("a", QoS::AtLeastOnce).await;
+    let mut stale = cluster.connect(1, clean(Version::V5, "stale")).await;
+    stale.publish(publish("a", "refused", QoS::AtLeastOnce, 1)).await;
+    until("the message is counted", || left_out.metrics.node().dropped.get(counters::NODE_AWAY) == 1).await;
+    let mut current = cluster.connect(2, clean(Version::V5, "current")).await;
+    current.publish(publish("a", "accepted", QoS::AtLeastOnce, 1)).await;
+    assert_eq!(subscriber.payload().await, "accepted");
+}
+
 type Held = Arc<Mutex<Vec<(NodeRun, Bytes, Reply)>>>;
 
 /// Holds the batches of one node back. The test handles them later with the returned receiver.
