@@ -1,7 +1,7 @@
 //! Permissions of one client: the compiled access rules, and the checks for publishing, subscribing and receiving.
 
 use crate::pattern::Pattern;
-use base_types::{QoS, SubscriptionFilter, TopicFilter, TopicName};
+use base_types::{QoS, SharedFilter, SharedMode, SubscriptionFilter, TopicFilter, TopicName};
 use bytestring::ByteString;
 use std::sync::Arc;
 
@@ -454,7 +454,13 @@ impl Compiled {
     fn subscribing_without_limit(&self, whole: &SubscriptionFilter, qos: QoS) -> (Subscribing, Option<Origin>) {
         let filter = whole.topic_filter().as_str();
         let Some(subscribe) = &self.subscribe else { return self.may_receive_all(filter) };
-        let decisive = subscribe.iter().find(|entry| entry.kinds.contain(qos, false) && entry.filters.contain(whole));
+        let first = |it: &SubscriptionFilter| {
+            subscribe.iter().find(|entry| entry.kinds.contain(qos, false) && entry.filters.contain(it))
+        };
+        let denies_by_text = |entry: &&FilterEntry| {
+            !entry.allow && matches!(entry.filters, Filters::Literally(_) | Filters::WithinLevels(_))
+        };
+        let decisive = in_mosquitto(whole).and_then(|it| first(&it)).filter(denies_by_text).or_else(|| first(whole));
         let origin = decisive.map(|entry| Origin { source: entry.source, rule: entry.rule });
         if !decisive.is_some_and(|entry| entry.allow) {
             return (Subscribing::Denied, origin);
@@ -476,6 +482,17 @@ impl Compiled {
             }
         }
         (Subscribing::Denied, None)
+    }
+}
+
+/// Returns the closest equivalent of a subscription that Mosquitto lacks. Its rules compare the text of a filter, and
+/// their authors can't have denied these.
+fn in_mosquitto(whole: &SubscriptionFilter) -> Option<SubscriptionFilter> {
+    match whole {
+        SubscriptionFilter::Shared(shared) if shared.mode == SharedMode::Ordered => {
+            Some(SubscriptionFilter::Shared(SharedFilter { mode: SharedMode::Any, ..shared.clone() }))
+        }
+        _ => whole.stream().map(|_| SubscriptionFilter::Normal(whole.topic_filter().clone())),
     }
 }
 

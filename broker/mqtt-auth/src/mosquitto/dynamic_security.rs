@@ -153,6 +153,24 @@ fn filter<'de, D: Deserializer<'de>>(text: D) -> Result<String, D::Error> {
     }
 }
 
+/// Spells the keys of a JSON text as Mosquitto writes them, because it reads them in any case. Keeps all positions, so
+/// that errors name the right line.
+fn with_standard_keys(text: &str) -> String {
+    const MIXED_CASE: [&str; 4] = ["defaultACLAccess", "anonymousGroup", "publishClientSend", "publishClientReceive"];
+    let (mut parts, mut standard) = (text.split('"').peekable(), String::with_capacity(text.len()));
+    while let Some(part) = parts.next() {
+        let precedes_colon = parts.peek().is_some_and(|next| next.trim_start().starts_with(':'));
+        let is_key = precedes_colon && part.bytes().all(|it| it.is_ascii_alphabetic() || it == b'_');
+        match MIXED_CASE.into_iter().find(|key| key.eq_ignore_ascii_case(part)) {
+            Some(key) if is_key => standard.push_str(key),
+            None if is_key => standard.push_str(&part.to_ascii_lowercase()),
+            _ => standard.push_str(part),
+        }
+        standard.extend(parts.peek().map(|_| '"'));
+    }
+    standard
+}
+
 impl Client {
     fn hash(&self) -> Option<String> {
         let parts = || {
@@ -169,7 +187,7 @@ impl DynamicSecurity {
     /// # Errors
     /// Returns the first mistake, with its line.
     pub(crate) fn parse(text: &str) -> Result<Self, serde_json::Error> {
-        let mut file: File = serde_json::from_str(text)?;
+        let mut file: File = serde_json::from_str(&with_standard_keys(text))?;
         for role in &mut file.roles {
             role.acls.sort_by_key(|acl| Reverse(acl.priority));
         }
@@ -347,6 +365,32 @@ mod tests {
         let guest = of("c1", None);
         assert!(publishes(&guest, "news") && !publishes(&guest, "a/c"));
         assert!(subscribes(&guest, "news/a") && !subscribes(&guest, "news/+") && !subscribes(&guest, "x"));
+    }
+
+    #[test]
+    fn a_deny_rule_also_covers_ordered_groups_and_streams() {
+        let file = r##"{"defaultACLAccess": {"subscribe": true}, "clients": [{"username": "u", "roles": [{"rolename": "r"}]}],
+            "roles": [{"rolename": "r", "acls": [
+                {"acltype": "subscribeLiteral", "topic": "plain/open", "allow": true},
+                {"acltype": "subscribePattern", "topic": "plain/#", "allow": false},
+                {"acltype": "subscribeLiteral", "topic": "$share/g/literal", "allow": false},
+                {"acltype": "subscribePattern", "topic": "$share/+/shared/#", "allow": false}]}]}"##;
+        let user = Permissions::ruled(1, true, DynamicSecurity::parse(file).unwrap().compile("c", Some("u")));
+        for denied in ["$oshare/g/shared/a", "$oshare/g/literal", "$share/stream:s/plain/a", "$share/stream:s/shared"] {
+            assert!(!subscribes(&user, denied), "{denied}");
+        }
+        for allowed in ["$oshare/g/a", "$share/stream:s/a", "$share/stream:s/plain/open", "$share/g/plain/a"] {
+            assert!(subscribes(&user, allowed), "{allowed}");
+        }
+    }
+
+    #[test]
+    fn keys_are_read_in_any_case_and_values_stay_as_they_are() {
+        let text = r#"{"DEFAULTaclACCESS": {"PublishClientSend": true},
+            "Clients": [{"userName": "A\"Bc\":", "clientId" : "Own"}, {"username": "b", "Disabled": true}]}"#;
+        let file = DynamicSecurity::parse(text).unwrap();
+        assert!(file.may_use("A\"Bc\":", "Own") && !file.may_use("A\"Bc\":", "own"));
+        assert!(file.is_disabled("b") && file.0.default.publish_client_send);
     }
 
     #[test]
