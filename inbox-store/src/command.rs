@@ -281,6 +281,9 @@ pub(crate) struct AdoptOptions {
     /// Whether a client that is connected, or connects before its imported will is published, cancels that will. Set by
     /// [`extended`].
     pub(crate) cancels_wills: bool,
+    /// Whether a session that gains a subscription is detached, which also a node without a replica notices. Set by
+    /// [`extended`].
+    pub(crate) detaches: bool,
 }
 
 /// Begins a command. It is a `Vec`, because `BytesMut` calls `memcpy` for every single byte.
@@ -647,7 +650,8 @@ impl Command {
             kind @ (ADOPT | ADOPT_HANDING | ADOPT_RANGED) => {
                 let range = if kind == ADOPT_RANGED { Some(r.u8()?) } else { None };
                 let (lineage, incarnation, part) = (r.u64()?, r.varint()?, Part::decode(&mut r)?);
-                let options = AdoptOptions { range, hands_on: kind != ADOPT, cancels_wills: read_extended(&mut r)? };
+                let (hands_on, is_extended) = (kind != ADOPT, read_extended(&mut r)?);
+                let options = AdoptOptions { range, hands_on, cancels_wills: is_extended, detaches: is_extended };
                 Self::Adopt { lineage, incarnation, part, options }
             }
             SETTLE_ENDED => Self::SettleEnded { incarnations: read_list(&mut r, Reader::varint)? },

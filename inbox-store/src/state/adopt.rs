@@ -19,7 +19,7 @@ use crate::transfer::import::Added;
 use base_kv_api::{ApplyCx, KvError, KvSpace};
 use base_types::{ClientKey, SubscriptionFilter, SubscriptionOptions, WallMs};
 use bytes::Bytes;
-use inbox_api::{InboxStats, SessionRules, SessionVersion};
+use inbox_api::{DEFERRED_SECS, InboxStats, SessionRules, SessionVersion, WillFate};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -140,7 +140,7 @@ impl State {
                 Adopted::default()
             }
             (Part::Subscriptions(subscriptions), Some(adopted)) => {
-                self.adopt_subscriptions(adopted.target, subscriptions, space)?;
+                self.adopt_subscriptions(cx, adopted.target, subscriptions, options, space)?;
                 adopted
             }
             (Part::Entries(entries), Some(adopted)) => {
@@ -307,20 +307,38 @@ impl State {
         self.will_falls_due(cx, version, if cancels_wills { due.max(earliest) } else { due }, earliest, space)
     }
 
+    /// Adds the subscriptions that a session lacks. Stored subscriptions are authorized when their client connects, so
+    /// a connected client must connect again.
     fn adopt_subscriptions(
         &mut self,
+        cx: &ApplyCx,
         target: u64,
         subscriptions: &[(SubscriptionFilter, SubscriptionOptions)],
+        AdoptOptions { detaches, .. }: AdoptOptions,
         space: &mut dyn KvSpace,
     ) -> Result<(), KvError> {
         let Some(inbox) = self.inboxes.get_mut(&target) else { return Ok(()) };
+        let (is_connected, is_persistent) =
+            (matches!(inbox.record.holder, Holder::Attached(_)), inbox.record.expiry_secs > 0);
+        // Such a session would end with its connection, and lose its queue.
+        if detaches && is_connected && !is_persistent {
+            return Ok(());
+        }
+        let mut has_gained = false;
         for (filter, options) in subscriptions {
             let key = subscription::key(target, filter);
             if space.get(&key)?.is_none() {
+                has_gained = true;
                 space.put(&key, &subscription::encode(options));
                 inbox.subscriptions.add(filter);
                 self.ledger.stats.subscriptions.add(filter);
                 self.ledger.change_usage(&inbox.id.tenant, TenantUsage::NOTHING, TenantUsage::of_subscriptions(1));
+            }
+        }
+        if has_gained && is_connected && is_persistent {
+            self.interrupt(target);
+            if detaches {
+                self.leave(cx, target, WillFate::Defer { secs: DEFERRED_SECS }, space)?;
             }
         }
         if self.ledger.leads {

@@ -136,8 +136,8 @@ impl SessionRange {
         let is_upgraded = self.range.may_write(adoption::RESUMABLE_FORMAT);
         let part = if is_upgraded { Cow::Borrowed(part) } else { part.for_older_nodes()? };
         let adopt = command::adopt(source, number, &part, self.number, self.range.may_write(command::HANDING_FORMAT));
-        let may_have_will = matches!(*part, Part::Inbox(_) | Part::Will { .. });
-        Some(if may_have_will && self.range.may_write(command::EXTENDED_FORMAT) {
+        let has_extension = matches!(*part, Part::Inbox(_) | Part::Will { .. } | Part::Subscriptions(_));
+        Some(if has_extension && self.range.may_write(command::EXTENDED_FORMAT) {
             command::extended(&adopt)
         } else {
             adopt

@@ -5,7 +5,7 @@ use crate::testing::{LIMITS, START, attach, inbox, insert, message, to, will};
 use crate::{Added, ArchivedPart, DueWill, Exported, ImportedSession, ImportedState, RangeChoice, WillHandling};
 use base_kv_api::{NEWEST_LOG_FORMAT, Visit};
 use base_types::{PacketId, QoS, SubscriptionFilter, SubscriptionOptions, WallMs};
-use inbox_api::{AttachError, Entry, PendingWill, WillSender};
+use inbox_api::{Attach, AttachError, Entry, PendingWill, WillSender};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -51,7 +51,7 @@ async fn an_imported_session_goes_on_where_it_was_interrupted() {
     for added in [Added { is_changed: true, messages: 4 }, Added::default()] {
         assert_eq!(node.store.import(session()).await, Ok(Some(added)));
     }
-    let other = node.store.attach(inbox_api::Attach { owner: "bob".into(), ..attach("c", 100) }).await;
+    let other = node.store.attach(Attach { owner: "bob".into(), ..attach("c", 100) }).await;
     assert_eq!(other, Err(AttachError::NotOwner));
     let attached = node.store.attach(attach("c", 100)).await.unwrap();
     assert!(attached.session_present);
@@ -120,6 +120,28 @@ async fn another_restore_adds_the_messages_that_an_interrupted_one_did_not_reach
         node.store.import(restored(source, messages)).await.unwrap();
         assert_eq!(node.store.stats().queued_messages, messages as u64);
     }
+}
+
+#[tokio::test]
+async fn a_connected_client_must_connect_again_if_its_session_gains_a_subscription() {
+    let (node, connect) = (Node::new(), || Attach { owner: "ann".into(), ..attach("c", 60) });
+    let first = node.attach(connect()).await;
+    node.store.import(restored(1, 0)).await.unwrap();
+    assert!(!node.store.owns(&inbox("c"), first));
+    let second = node.store.attach(connect()).await.unwrap();
+    assert_eq!(second.subscriptions, session().subscriptions);
+    node.store.import(restored(2, 0)).await.unwrap();
+    assert!(node.store.owns(&inbox("c"), second.version.unwrap()), "it has gained nothing");
+}
+
+#[tokio::test]
+async fn a_session_that_ends_with_its_connection_gains_no_subscription() {
+    let node = Node::new();
+    node.attach(Attach { owner: "ann".into(), ..attach("c", 60) }).await;
+    let last = node.attach(Attach { owner: "ann".into(), ..attach("c", 0) }).await;
+    node.store.import(restored(1, 0)).await.unwrap();
+    assert!(node.store.owns(&inbox("c"), last));
+    assert_eq!(node.store.stats().subscriptions.all, 0);
 }
 
 #[tokio::test]
@@ -227,7 +249,8 @@ async fn import_will(node: &Node, has_session: bool, due: Option<WallMs>) {
     let will = DueWill { will: PendingWill { owner: "ann".into(), ..will(0) }, due };
     if has_session {
         let state = session().state.map(|state| ImportedState { will: Some(will), ..state });
-        node.store.import(ImportedSession { state, ..session() }).await.unwrap();
+        // A new subscription would disconnect the client, and so schedule its own will.
+        node.store.import(ImportedSession { state, subscriptions: Vec::new(), ..session() }).await.unwrap();
     } else {
         node.store.import_will(inbox("c"), (5, 1, 1), will, WillHandling::Schedule).await.unwrap();
     }
@@ -304,7 +327,7 @@ async fn the_sender_of_a_will_is_stored_only_if_all_nodes_can_read_it() {
     let sender_at = |node: &Node| node.store.view(&inbox("c"), 0, 0).unwrap().unwrap().will.unwrap().sender;
     for (format, stored) in [(NEWEST_LOG_FORMAT, sender), (4, WillSender::default())] {
         let (node, _) = Node::restricted(format);
-        node.attach(inbox_api::Attach { will: Some(will.clone()), ..attach("c", 100) }).await;
+        node.attach(Attach { will: Some(will.clone()), ..attach("c", 100) }).await;
         assert_eq!(sender_at(&node), stored);
     }
     let (node, _) = Node::restricted(4);
@@ -317,7 +340,7 @@ async fn the_sender_of_a_will_is_stored_only_if_all_nodes_can_read_it() {
 async fn neither_another_user_nor_an_older_log_format_cancels_an_imported_will() {
     for (format, owner) in [(NEWEST_LOG_FORMAT, "bob"), (4, "ann")] {
         let (node, _) = Node::restricted(format);
-        node.attach(inbox_api::Attach { owner: owner.into(), ..with_will(attach("c", 0), 0) }).await;
+        node.attach(Attach { owner: owner.into(), ..with_will(attach("c", 0), 0) }).await;
         import_will(&node, false, None).await;
         assert_eq!(node.store.stats().wills, 1, "{owner}");
     }
@@ -436,7 +459,7 @@ async fn archives_that_agree_add_each_message_once() {
 async fn a_new_message_does_not_drop_all_that_an_import_has_queued_beyond_the_limit() {
     let (node, limits) = (Node::new(), inbox_api::QueueLimits { messages: 2, ..LIMITS });
     node.store.set_limits(crate::TenantLimits { defaults: limits, own: [].into() });
-    let version = node.attach(inbox_api::Attach { limits, ..attach("c", 100) }).await;
+    let version = node.attach(Attach { limits, ..attach("c", 100) }).await;
     node.detach("c", version, inbox_api::WillFate::Discard).await;
     node.store.import(session()).await.unwrap();
     node.store.insert(insert(b"new", vec![to("c", version.incarnation)])).await.unwrap();

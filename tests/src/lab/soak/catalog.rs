@@ -249,7 +249,7 @@ pub(super) static KINDS: &[Kind] = &[
         "deny-subscription",
         Access,
         revocations::deny_subscription,
-        &[("by", &["rules", "service", "rules-after-crash"])],
+        &[("by", &["rules", "service", "rules-after-crash", "rules-before-restore"])],
     ),
     action("deny-will", Access, denied_wills::play, &[("by", &["rules", "disconnect", "ban", "listener"])]),
     action("remove-worker", Access, revocations::remove_worker, &[]),

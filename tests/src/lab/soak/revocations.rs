@@ -259,6 +259,9 @@ pub(super) fn deny_subscription(site: &mut Site<'_>) -> io::Result<()> {
     if site.step.is("by", "service") {
         return site.without_fault(super::service::resume_during_outage);
     }
+    if site.step.is("by", "rules-before-restore") {
+        return site.without_fault(restore_denied_subscription);
+    }
     site.without_fault(|site| {
         let (tenant, node) = (site.fresh_name(), site.draw_working()?);
         let mqtt = site.cluster.mqtt(node);
@@ -278,9 +281,7 @@ pub(super) fn deny_subscription(site: &mut Site<'_>) -> io::Result<()> {
         site.until_healthy()?;
         let mut online = connect(site, mqtt, &tenant, Connect::clean(Level::V5, "online"))?;
         subscribe(&mut online, "secret")?;
-        let deny = json!([{"permission": "deny", "action": "subscribe", "topic": "secret", "qos": [1, 2]}]);
-        let users = json!([{"name": "offline", "acl": deny}, {"name": "online", "acl": deny}]);
-        ask(site, format!("POST /api/v1/users/import?tenant={tenant}"), users)?;
+        deny_subscribing(site, &tenant, &["offline", "online"])?;
         require_nothing(site, read(online), "a client with a denied subscription")?;
         let name = format!("{tenant}/offline");
         let resume = Connect { login: Some((&name, PASSWORD)), ..Connect::persistent(Level::V5, "offline") };
@@ -291,6 +292,32 @@ pub(super) fn deny_subscription(site: &mut Site<'_>) -> io::Result<()> {
         site.insist(&["tenant", "delete", &tenant, "--yes"])?;
         require_nothing(site, reader, "a session that has lost its subscription")
     })
+}
+
+/// Denies these users a subscription to `secret`, but not the messages of that topic.
+fn deny_subscribing(site: &mut Site<'_>, tenant: &str, users: &[&str]) -> io::Result<()> {
+    let deny = json!([{"permission": "deny", "action": "subscribe", "topic": "secret", "qos": [1, 2]}]);
+    let users = users.iter().map(|name| json!({"name": name, "acl": deny})).collect();
+    ask(site, format!("POST /api/v1/users/import?tenant={tenant}"), users).map(drop)
+}
+
+/// Restores a subscription that is denied by now into the session of a connected client.
+fn restore_denied_subscription(site: &mut Site<'_>) -> io::Result<()> {
+    let (tenant, node, file) = (site.fresh_name(), site.draw_working()?, site.fresh_file());
+    let mqtt = site.cluster.mqtt(node);
+    add_user(site, &tenant)?;
+    let mut client = connect(site, mqtt, &tenant, Connect::persistent(Level::V5, "online"))?;
+    subscribe(&mut client, "secret")?;
+    site.insist(&["backup", "create", &file])?;
+    client.unsubscribe("secret")?;
+    deny_subscribing(site, &tenant, &["online"])?;
+    site.insist(&["restore", &file, "--tenant", &tenant, "--only", "sessions:online"])?;
+    publish(site, &tenant, "for a restored subscription")?;
+    require_nothing(site, read(client), "a client with a restored, denied subscription")?;
+    let name = format!("{tenant}/online");
+    let resume = Connect { login: Some((&name, PASSWORD)), ..Connect::persistent(Level::V5, "online") };
+    require_nothing(site, read(Client::connect(mqtt, &resume)?), "a resumed session with a denied subscription")?;
+    site.insist(&["tenant", "delete", &tenant, "--yes"])
 }
 
 /// Removes the users of workers while jobs are on their way to them. The last worker must get all jobs.

@@ -1,4 +1,5 @@
-//! Runs a node of the older release beside a cluster that has completed its upgrade. The node knows no later revocations.
+//! Runs a node of the older release beside a cluster that has completed its upgrade. The node knows no later
+//! revocations.
 
 use super::NOTICED;
 use crate::Client;
