@@ -355,9 +355,17 @@ impl Permissions {
     /// Returns why the client may not read a stream with this filter, if it may not.
     #[must_use]
     pub fn stream_denial(&self, stream: &StreamReading, filter: &SubscriptionFilter, qos: QoS) -> Option<StreamDenial> {
-        let right = TopicFilter::new(stream.right.clone()).map(SubscriptionFilter::Normal);
-        if !right.is_ok_and(|right| self.may_subscribe(&right, qos) == Subscribing::Allowed { check_each: false }) {
-            return Some(StreamDenial::Stream);
+        // Returns the rule that allows this topic, if it is allowed.
+        let grant = |right: &str| {
+            let right = SubscriptionFilter::Normal(TopicFilter::new(right.to_owned()).ok()?);
+            let Some(rules) = &self.rules else { return Some(None) };
+            let (subscribing, origin) = rules.subscribing(&right, qos);
+            (subscribing == Subscribing::Allowed { check_each: false }).then_some(origin)
+        };
+        let Some(rule) = grant(&stream.right) else { return Some(StreamDenial::Stream) };
+        // No rule can foresee the name of a copy, so one that allows all streams must not expose a denied original.
+        if stream.originals.iter().any(|original| grant(original).is_none()) && grant(ANY_STREAM) == Some(rule) {
+            return Some(StreamDenial::Original);
         }
         match self.may_subscribe(filter, qos) {
             Subscribing::Allowed { check_each } if !check_each || !stream.is_worker => None,
@@ -366,11 +374,16 @@ impl Permissions {
     }
 }
 
+/// Topic that only a rule for all streams allows, because no stream can have this name.
+const ANY_STREAM: &str = "$stream/any stream";
+
 /// The part of a subscription to a stream that needs permissions besides its filter.
 #[derive(Clone, Debug)]
 pub struct StreamReading {
     /// Topic that stands for the stream in access rules.
     pub right: String,
+    /// Topics that stand for the streams of which this one is a copy.
+    pub originals: Vec<String>,
     /// Whether the client belongs to a consumer group.
     pub is_worker: bool,
 }
@@ -380,6 +393,8 @@ pub struct StreamReading {
 pub enum StreamDenial {
     /// The client may not subscribe to [`StreamReading::right`].
     Stream,
+    /// The client may not subscribe to one of [`StreamReading::originals`], and no rule names the copy.
+    Original,
     /// The client may not subscribe to the filter, or is a worker and may not receive all of its topics.
     Filter,
 }

@@ -17,9 +17,15 @@ fn attempt(query: &AclQuery) -> Result<Attempt, AskError> {
         AclAction::Subscribe => {
             let filter = SubscriptionFilter::parse(&topic.into()).map_err(invalid)?;
             Ok(match Subscription::parse(&filter, WallMs(u64::MAX)).transpose().map_err(refused)? {
-                Some(it) => {
-                    Attempt::Read(StreamReading { right: it.right(), is_worker: it.group.is_some() }, filter, qos)
-                }
+                Some(it) => Attempt::Read(
+                    StreamReading {
+                        right: it.right(),
+                        originals: it.rights_of_originals(),
+                        is_worker: it.group.is_some(),
+                    },
+                    filter,
+                    qos,
+                ),
                 None => Attempt::Subscribe(filter, qos),
             })
         }

@@ -123,6 +123,13 @@ impl Subscription {
     pub fn right(&self) -> String {
         format!("$stream/{}", self.stream)
     }
+
+    /// Returns the [`Self::right`] of each stream of which this one may be a copy, judging by its name.
+    #[must_use]
+    pub fn rights_of_originals(&self) -> Vec<String> {
+        let ends = ["-restored", "-archived-", "-replaced-"].into_iter().flat_map(|it| self.stream.match_indices(it));
+        ends.filter_map(|(end, _)| Some(format!("$stream/{}", self.stream.get(..end)?))).collect()
+    }
 }
 
 #[cfg(test)]
@@ -133,6 +140,17 @@ mod tests {
 
     fn parse(text: &'static str) -> Option<Result<Subscription, Invalid>> {
         Subscription::parse(&SubscriptionFilter::parse(&text.into()).unwrap(), NOW)
+    }
+
+    #[test]
+    fn the_name_of_a_copy_tells_its_originals() {
+        let originals = |text| parse(text).unwrap().unwrap().rights_of_originals();
+        assert_eq!(
+            originals("$share/stream:t-replaced-0a1b2c3d-restored/#"),
+            ["$stream/t-replaced-0a1b2c3d", "$stream/t"]
+        );
+        assert_eq!(originals("$share/stream:t-archived-0a1b2c3d:g/#"), ["$stream/t"]);
+        assert!(originals("$share/stream:t-archived/#").is_empty());
     }
 
     #[test]

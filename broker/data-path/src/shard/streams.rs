@@ -136,9 +136,14 @@ impl Conn {
 
 /// Returns why the access rules don't let a client read a stream, if they don't.
 fn denial(permissions: &Permissions, subscription: &Subscription, entry: &SubscribeEntry) -> Option<String> {
-    let stream = StreamReading { right: subscription.right(), is_worker: subscription.group.is_some() };
+    let stream = StreamReading {
+        right: subscription.right(),
+        originals: subscription.rights_of_originals(),
+        is_worker: subscription.group.is_some(),
+    };
     Some(match permissions.stream_denial(&stream, &entry.filter, entry.options.qos)? {
         StreamDenial::Stream => format!("the access rules don't let the client subscribe to {}", stream.right),
+        StreamDenial::Original => "the access rules deny the stream of which this one is a copy".to_owned(),
         StreamDenial::Filter => {
             "the access rules deny topics that match the filter, and a worker must get all of them".to_owned()
         }

@@ -134,6 +134,7 @@ fn decide(permissions: &Permissions, attempt: &Attempt, notes: &mut Vec<&'static
             notes.push(match permissions.stream_denial(stream, filter, *qos).filter(|_| is_allowed) {
                 None => return (is_allowed, origin),
                 Some(StreamDenial::Stream) => "the client also needs permission to subscribe to $stream/NAME",
+                Some(StreamDenial::Original) => "a copy needs a rule that names it, or permission for its original",
                 Some(StreamDenial::Filter) => "a worker needs permission for every topic that its filter matches",
             });
             (false, None)
