@@ -65,9 +65,11 @@ impl Conn {
         }
         match self.report.refusal? {
             Reason::TenantDisabled | Reason::LostDeletion => Some(counters::TENANT_DISABLED),
-            Reason::Banned(_) | Reason::CertificateRevoked | Reason::RightsChanged | Reason::SubscriptionWithdrawn => {
-                Some(counters::WILL_NOT_AUTHORIZED)
-            }
+            Reason::Banned(_)
+            | Reason::CertificateRevoked
+            | Reason::RightsChanged
+            | Reason::SubscriptionWithdrawn
+            | Reason::WillDenied => Some(counters::WILL_NOT_AUTHORIZED),
             _ => None,
         }
     }

@@ -1,8 +1,8 @@
-//! Withdraws subscriptions that are no longer authorized. The authorization service is asked again once a minute, and
-//! the ACL is checked when it changes. Both are checked before a persistent session is resumed.
+//! Withdraws subscriptions that are no longer authorized. The authorization service is asked again once a minute, also
+//! about wills, and the ACL is checked when it changes. Both are checked before a persistent session is resumed.
 
 use super::Shard;
-use super::ask::{ask_subscriptions, subscribing};
+use super::ask::{ask_subscriptions, publishing, subscribing};
 use super::connection::Conn;
 use crate::delivery::live::SessionRef;
 use crate::delivery::routing::{Filters, Member, Passing};
@@ -13,7 +13,7 @@ use base_types::{ClientKey, QoS, SubscriptionFilter, SubscriptionOptions, TopicN
 use dist_worker::api::Route;
 use futures_util::{StreamExt, stream};
 use inbox_api::{Attached, Commit, Entry, Giver, InboxError, PACKET_IDS, SessionVersion, WillFate};
-use mqtt_auth::{Answers, Principal, Ruling};
+use mqtt_auth::{Action, Answers, Principal, Ruling};
 use mqtt_codec::ReasonCode;
 use mqtt_session::{Event, SubscribeEntry};
 use std::collections::{HashMap, HashSet};
@@ -177,15 +177,38 @@ impl Shard {
         permissions.has_subscribe_rules() && conn.subscriptions.filters.iter().any(|text| is_revoked(text))
     }
 
-    /// Reviews the connections that have subscriptions about which a service decides.
+    /// Reviews the connections that have subscriptions or a will about which a service decides.
     pub(super) async fn review_loop(self: Rc<Self>) {
-        let has_any =
-            |conn: &Conn| conn.has_service() && conn.rare.as_ref().is_some_and(|rare| !rare.remembered.0.is_empty());
+        let has_any = |conn: &Conn| {
+            conn.has_service()
+                && conn.rare.as_ref().is_some_and(|rare| !rare.remembered.0.is_empty() || rare.will_target.is_some())
+        };
         let list = || {
             let conns = self.connections().into_iter().filter(|conn| has_any(&conn.borrow()));
             conns.map(|conn| conn.borrow().me).collect::<Vec<_>>()
         };
-        review_regularly(list, |me| self.review(me)).await;
+        let shard = &self;
+        review_regularly(list, |me| async move {
+            shard.review(me).await;
+            shard.review_will(me).await;
+        })
+        .await;
+    }
+
+    /// Disconnects a client whose will the service denies by now, and discards the will.
+    async fn review_will(self: &Rc<Self>, me: SessionRef) {
+        let found = self.find(me).and_then(|conn| {
+            let conn = conn.borrow();
+            let will = conn.rare.as_ref()?.will_target.as_ref().filter(|_| conn.session.is_connected())?;
+            Some((conn.identity.principal.clone()?, publishing(&will.to_message())))
+        });
+        let Some((client, action)) = found else { return };
+        if is_now_denied(&client, [action]).await
+            && let Some(conn) = self.find(me)
+        {
+            conn.borrow_mut().report.refusal = Some(Reason::WillDenied);
+            self.dispatch_to(&conn, Event::Disconnect { reason: ReasonCode::NotAuthorized, will: WillFate::Discard });
+        }
     }
 
     /// Removes the subscriptions that the service denies, and then disconnects the client. A failure of the service
@@ -199,7 +222,7 @@ impl Shard {
         let Some((client, entries)) = found else { return };
         let client = &client;
         let reviews = stream::iter(entries).map(|entry: SubscribeEntry| async move {
-            is_now_denied(client, &entry).await && self.withdraw(me, entry.filter).await
+            is_now_denied(client, subscribing(&entry)).await && self.withdraw(me, entry.filter).await
         });
         let has_withdrawn =
             reviews.buffer_unordered(Answers::REVIEWS_MAX).fold(false, |any, it| ready(any || it)).await;
@@ -326,12 +349,12 @@ async fn review_regularly<T: Eq + Hash, F: Future<Output = ()>>(list: impl Fn() 
     }
 }
 
-/// Returns whether the service denies a subscription that a connected client has.
-async fn is_now_denied(client: &Principal, entry: &SubscribeEntry) -> bool {
+/// Returns whether the service denies one of the actions that it had allowed a connected client.
+async fn is_now_denied(client: &Principal, actions: impl IntoIterator<Item = Action>) -> bool {
     let Some(answers) = client.answers() else { return false };
     // Cached responses never make this task wait.
     tokio::task::coop::consume_budget().await;
-    for action in subscribing(entry) {
+    for action in actions {
         if answers.review(client, &action).await == Ruling::Denied {
             return true;
         }
@@ -436,10 +459,11 @@ mod tests {
     use std::time::Duration;
     use tokio::time::{Instant, timeout};
 
-    /// Service that allows everything, until it is told to deny subscriptions to `secret`.
+    /// Service that allows everything, until it is told to deny subscriptions to `secret`, or a will.
     #[derive(Default)]
     struct Policy {
         denies: AtomicBool,
+        denies_will: AtomicBool,
         is_slow: AtomicBool,
         /// Whether the service fails instead of allowing an action.
         fails: AtomicBool,
@@ -459,7 +483,9 @@ mod tests {
             self.0.requests.fetch_add(1, Ordering::Relaxed);
             until("the response is released", || !self.0.is_held.load(Ordering::Relaxed)).await;
             let is_secret = matches!(action, Action::Subscribe { filter, .. } if filter.ends_with("secret"));
-            let allow = !(is_secret && self.0.denies.load(Ordering::Relaxed));
+            let is_will = matches!(action, Action::Publish { topic, .. } if topic.as_str() == "state");
+            let allow = !(is_secret && self.0.denies.load(Ordering::Relaxed)
+                || is_will && self.0.denies_will.load(Ordering::Relaxed));
             if allow && self.0.fails.load(Ordering::Relaxed) {
                 self.0.failures.fetch_add(1, Ordering::Relaxed);
                 return Err("no response".into());
@@ -668,6 +694,22 @@ mod tests {
             publish_all(&cluster, &["secret", "open"]).await;
             assert_eq!(cluster.connect(0, persistent(Version::V5, "device")).await.payload().await, "open");
         }
+    }
+
+    #[tokio::test]
+    async fn a_will_that_the_service_now_denies_is_dropped_and_counted() {
+        let (cluster, policy) = start().await;
+        let mut watcher = cluster.connect(0, clean(Version::V5, "watcher")).await;
+        watcher.subscribe("#", QoS::AtLeastOnce).await;
+        let mut device = cluster.connect(0, with_will(clean(Version::V5, "device"))).await;
+        policy.denies_will.store(true, Ordering::Relaxed);
+        let Some(Packet::Disconnect(end)) = device.answer().await else { panic!("no DISCONNECT") };
+        assert_eq!(end.reason_code, ReasonCode::NotAuthorized);
+        let node = &cluster.members[0].node;
+        until("the will is counted", || node.metrics.node().dropped.get(counters::WILL_NOT_AUTHORIZED) == 1).await;
+        until("the session has ended", || node.inbox.holder(&key("device")).is_none()).await;
+        publish_all(&cluster, &["open"]).await;
+        assert_eq!(watcher.payload().await, "open");
     }
 
     #[tokio::test]
