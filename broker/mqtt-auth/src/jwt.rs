@@ -122,6 +122,9 @@ fn read_pem(path: &Path) -> Result<(Keys, String), ProviderError> {
 fn read_jwks(path: &Path) -> Result<(Keys, String), ProviderError> {
     let text = read(path)?;
     let keys = Keys::parse_set(text.as_bytes()).map_err(|error| in_file(path, &error))?;
+    if let Some(why) = keys.why_unusable() {
+        return Err(in_file(path, &why));
+    }
     Ok((keys, digest(&text)))
 }
 

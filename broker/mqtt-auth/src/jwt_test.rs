@@ -287,6 +287,17 @@ async fn a_new_key_refuses_nobody_and_keys_outlive_a_failure() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn the_last_key_can_be_withdrawn() {
+    let (jwt, issuer) = (with_server(), Issuer::new());
+    let info = info(&issuer.token("ed", "EdDSA"));
+    PUBLISHED.set(Some(issuer.set()));
+    assert_eq!(login(&jwt, &info).await, user("ed"));
+    PUBLISHED.set(Some(r#"{"keys": []}"#.to_owned()));
+    tokio::time::advance(Duration::from_secs(301)).await;
+    assert!(login(&jwt, &info).await.unwrap_err().contains("no key"));
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_client_that_gives_up_during_the_first_request_harms_no_other() {
     let (jwt, issuer) = (with_server(), Issuer::new());
     PUBLISHED.set(Some(issuer.set()));

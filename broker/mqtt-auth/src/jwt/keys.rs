@@ -111,11 +111,12 @@ impl Keys {
             let key = jwk.key().filter(|_| is_for_signatures)?;
             Some(NamedKey { id: jwk.kid, algorithm: jwk.alg, key: Key::Public(key) })
         });
-        let keys: Vec<NamedKey> = keys.collect();
-        if keys.is_empty() {
-            return Err("it has no public key of the kinds RSA, P-256, P-384 and Ed25519".to_owned());
-        }
-        Ok(Self(keys))
+        Ok(Self(keys.collect()))
+    }
+
+    /// Returns why no token can be valid, if that is so.
+    pub(super) fn why_unusable(&self) -> Option<&'static str> {
+        self.0.is_empty().then_some("it has no public key of the kinds RSA, P-256, P-384 and Ed25519")
     }
 
     /// Checks the signature of a token with the key that it names. If the token or a key has no id, the key is tried.

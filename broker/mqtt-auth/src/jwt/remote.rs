@@ -121,7 +121,12 @@ async fn fetch_when_wanted(url: Url, fetch: Fetch, known: watch::Sender<Known>) 
             known.ended += 1;
             let had_failed = known.failed.take().is_some();
             match answer {
+                // An empty set is a valid answer: the issuer has withdrawn its keys.
                 Ok(keys) => {
+                    let was_unusable = known.keys.as_ref().is_some_and(|old| old.why_unusable().is_some());
+                    if let Some(why) = keys.why_unusable().filter(|_| !was_unusable) {
+                        warn!(server, "all tokens are refused; check the issuer's key set, because {why}");
+                    }
                     (known.keys, known.fetched) = (Some(Arc::new(keys)), Some(Instant::now()));
                     if had_failed {
                         info!(server, "the keys for tokens were fetched again");
