@@ -87,10 +87,10 @@ pub struct Reply {
 }
 
 impl Reply {
-    /// Returns whether the status refuses this one request. A path that does not exist, or a server that is too busy,
-    /// concerns all requests.
+    /// Returns whether the status refuses this one request. A path that does not exist, a server that is too busy, or
+    /// a problem with a proxy or the connection concerns all requests.
     pub(crate) fn is_denial(&self) -> bool {
-        (400..500).contains(&self.status) && ![404, 405, 408, 429].contains(&self.status)
+        (400..500).contains(&self.status) && ![404, 405, 407, 408, 421, 425, 426, 429].contains(&self.status)
     }
 
     /// Returns the content of a successful answer.

@@ -97,6 +97,7 @@ mod tests {
         }
         let accepted = r#"{"ok": {"userId": "ann"}}"#;
         assert_eq!([of(401, accepted), of(500, accepted)], [Some(Err(Refusal::BadCredentials)), None]);
+        assert_eq!([of(407, accepted), of(421, accepted)], [None, None], "a proxy doesn't decide about a client");
     }
 
     #[test]
