@@ -43,6 +43,9 @@ use other_nodes::Comparison;
 pub use other_nodes::RulesBySetup;
 pub use wills::{ListenerTag, WillRules};
 
+/// Maximum time for which a password that a service has rejected is refused without asking again.
+const REJECTION_LASTS_MS: u64 = 5_000;
+
 /// Clients that may connect without a user name.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Anonymous {
@@ -478,8 +481,13 @@ impl Access {
         let counted_as = self.known_devices.counted_as(name, &info.client_id, credentials);
         let mut context = self.generation_of_all();
         // The password may be wrong only for this certificate, or, with a service, for this client ID.
-        if certifier.is_some() || self.providers.iter().any(|(name, _)| name == HttpService::NAME) {
+        let has_service = self.providers.iter().any(|(name, _)| name == HttpService::NAME);
+        if certifier.is_some() || has_service {
             context ^= self.fingerprints.of(&info.client_id, info.certificate.as_deref().unwrap_or_default()).short();
+        }
+        // The users of a service change without notice.
+        if has_service {
+            context ^= info.at.0 / REJECTION_LASTS_MS;
         }
         Some(Guess { name, counted_as, peer: info.peer, password, credentials, context })
     }

@@ -212,6 +212,37 @@ async fn devices_that_a_service_refuses_do_not_keep_out_those_with_the_same_pass
 }
 
 #[tokio::test]
+async fn a_device_that_a_service_has_rejected_gets_in_soon_after_its_registration() {
+    static IS_REGISTERED: AtomicBool = AtomicBool::new(false);
+    let fetch: Fetch = |_| {
+        let status = if IS_REGISTERED.swap(true, Ordering::Relaxed) { 200 } else { 403 };
+        let content = r#"{"ok": {"userId": "new"}}"#.into();
+        Box::pin(async move { Ok(crate::Reply { status, max_age: None, content }) })
+    };
+    let providers = vec![ProviderSpec { name: "http".into(), options: json!({ "url": "http://127.0.0.1:1" }) }];
+    let access = Access::open(AccessConfig { providers, fetch: Some(fetch), ..AccessConfig::default() }).unwrap();
+    let at = |millis| ConnectInfo { at: WallMs(millis), ..connect(Some("new"), "secret", THERE) };
+    for millis in [0, 1_000] {
+        assert_eq!(login(&access, &at(millis)).await, Err(Refusal::BadCredentials));
+    }
+    assert_eq!(login(&access, &at(5_000)).await, accepted(Some("new")));
+}
+
+#[test]
+fn a_copy_of_a_denied_stream_is_denied_unless_a_rule_names_it() {
+    let rules = "rules: [{deny: all, topics: $stream/audit}, {allow: all, topics: $stream/audit-restored}, \
+                 {allow: all, topics: ['#', '$stream/#']}]";
+    let permissions = Permissions::ruled(1, true, Rules::parse(rules).unwrap().entries("c", Some("ann")));
+    let denial = |original: &str, end: &str| {
+        let (right, originals) = (format!("$stream/{original}{end}"), vec![format!("$stream/{original}")]);
+        let stream = crate::StreamReading { right, originals, is_worker: false };
+        permissions.stream_denial(&stream, &filter("#"), Q1)
+    };
+    assert_eq!(denial("audit", "-replaced-0a1b2c3d"), Some(crate::StreamDenial::Original));
+    assert_eq!([denial("audit", "-restored"), denial("orders", "-restored")], [None, None]);
+}
+
+#[tokio::test]
 async fn somebody_who_guesses_keeps_out_no_device_that_has_logged_in() {
     let access = Files::new(&[("fleet", "secret")], None).open();
     let from = |client: &'static str, password| ConnectInfo {
