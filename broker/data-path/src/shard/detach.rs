@@ -220,7 +220,7 @@ impl Shard {
             .spawn_local(self.detaching.track_future(async move { detach::detach(&node, detach, || ()).await }));
     }
 
-    /// Removes the subscriptions and frees the client id of a connection whose transport is gone, unless
+    /// Removes the subscriptions and frees the client id of a connection that was refused or is gone, unless
     /// [`Shard::detach`] has already done so.
     pub(super) fn release(&self, conn: &mut Conn) {
         self.remove_subscriptions(conn);

@@ -9,7 +9,7 @@ use crate::records::counters;
 use crate::shard::detach_test::with_will;
 use crate::testing::{Cluster, Device, Fate, clean, persistent, publish, until};
 use async_trait::async_trait;
-use base_types::{ClientId, QoS, TenantId, TopicFilter, TopicName, WallMs};
+use base_types::{ClientId, ClientKey, QoS, TenantId, TopicFilter, TopicName, WallMs};
 use bytes::Bytes;
 use management::model::BanKind;
 use mqtt_auth::{
@@ -103,6 +103,18 @@ async fn nobody_takes_over_the_session_of_another_user_without_a_users_file() {
     assert_eq!(refusal(&cluster, with_badge(session(), "badge:bob")).await, ReasonCode::ClientIdentifierNotValid);
     assert_eq!(refusal(&cluster, session()).await, ReasonCode::ClientIdentifierNotValid);
     assert!(cluster.connect(0, with_badge(session(), "badge:ann")).await.session_present);
+}
+
+#[tokio::test]
+async fn a_refused_client_that_keeps_its_socket_open_does_not_keep_the_owner_out() {
+    let cluster = start(false).await;
+    let session = |badge| with_badge(persistent(Version::V5, "c"), badge);
+    drop(cluster.connect(0, session("badge:ann")).await);
+    let id = ClientKey { tenant: TenantId::default(), client: ClientId::new("c").unwrap() };
+    until("the owner has left", || cluster.members[0].node.registry.find(&id).is_none()).await;
+    let mut stranger = Device::begin(cluster.members[0].at, session("badge:bob")).await;
+    assert_eq!(reason(&mut stranger).await, ReasonCode::ClientIdentifierNotValid);
+    assert!(cluster.connect(0, session("badge:ann")).await.session_present);
 }
 
 #[tokio::test]

@@ -124,6 +124,10 @@ impl Shard {
                         if matches!(reason, CloseReason::Refused(ReasonCode::SessionTakenOver)) {
                             self.skim_last_packets(conn, at.now, WillFate::Discard);
                         }
+                        // A refused client may keep its socket open, and must not hold the client ID meanwhile.
+                        if matches!(reason, CloseReason::Refused(_)) {
+                            self.release(conn);
+                        }
                         self.close(conn, &reason);
                     }
                 }
