@@ -37,6 +37,14 @@ pub(super) fn import(path: &Path, node: &Node) -> Result<(), CliError> {
     let mut sender = Sender::new(node, database.fingerprint);
     let (retained, sessions) = (std::mem::take(&mut database.retained), std::mem::take(&mut database.sessions));
     let (all, mut messages) = (retained.len() + sessions.len(), 0);
+    let doubtful = sessions.values().filter(|session| session.is_user_doubtful).count();
+    if doubtful > 0 {
+        output::warn(format_args!(
+            "this version of Mosquitto may have stored a wrong username for {}; at a listener that allows anonymous \
+             clients, any client with the right client ID can resume such a session",
+            count(doubtful as u64, "session")
+        ));
+    }
     let failed = |why: String| CliError::Import(format!("{}: {why}", path.display()));
     for number in &retained {
         let Some(stored) = database.message(*number).map_err(failed)? else { continue };
