@@ -47,10 +47,15 @@ impl View {
             }
             let is_replaced = knows(tables, old.as_ref())?
                 && match &new {
-                    Some(new) => old.is_some_and(|old| old.changed <= new.changed),
+                    Some(new) => old.as_ref().is_some_and(|old| old.changed <= new.changed),
                     None => last_removal(tables, &key)? != last_removal(archive, &key)?,
                 };
-            if !is_replaced && (new.is_none() || knows(archive, new.as_ref())?) {
+            // An edit after the recovery is no decision to give access back. Imported users have the number 0.
+            let is_revived = match new.as_ref().filter(|_| old.is_none() && key.table == Table::Users) {
+                Some(Row { created, .. }) => created.number == 0 || archive.has_decided(*created)?,
+                None => false,
+            };
+            if is_revived || !is_replaced && (new.is_none() || knows(archive, new.as_ref())?) {
                 each(Undone { key, archived, current });
             }
             Ok(())

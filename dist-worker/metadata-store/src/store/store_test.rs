@@ -630,23 +630,24 @@ async fn an_archive_names_only_the_changes_that_the_surviving_history_lacks() {
     let (user, ban) = (|name: &str| key(Table::Users, name), |name: &str| key(Table::Bans, name));
     for cluster in [&lost, &surviving] {
         cluster.clock.advance(Duration::from_secs(1));
-        let common = [user("revived"), user("edited"), user("kept"), user("rewritten"), ban("lifted")];
+        let common = [user("revived"), user("edited"), user("kept"), user("rewritten"), user("readded"), ban("lifted")];
         cluster.change(0, |draft| common.iter().for_each(|key| draft.put(key.clone(), "1".to_owned(), None))).await;
     }
     lost.clock.advance(Duration::from_millis(1));
     lost.change(1, |draft| {
-        assert!(draft.remove(&user("revived")) && draft.remove(&user("rewritten")));
+        assert!(["revived", "rewritten", "readded"].iter().all(|name| draft.remove(&user(name))));
         draft.put(user("edited"), "2".to_owned(), None);
         draft.put(ban("lost"), "2".to_owned(), None);
         draft.put(ban("expired"), "2".to_owned(), Some(WallMs(1)));
     })
     .await;
     let after_fork = |draft: &mut Draft<'_>| {
-        assert!(draft.remove(&ban("lifted")));
+        assert!(draft.remove(&ban("lifted")) && draft.remove(&user("readded")));
         draft.put(user("new"), "3".to_owned(), None);
         draft.put(user("rewritten"), "3".to_owned(), None);
     };
     surviving.change(0, after_fork).await;
+    surviving.change(0, |draft| draft.put(user("readded"), "3".to_owned(), None)).await;
     // The node of the lost changes returns, and commits another one.
     surviving.clock.advance(Duration::from_secs(1));
     surviving.change(1, |draft| draft.put(ban("later"), "4".to_owned(), None)).await;
@@ -655,7 +656,7 @@ async fn an_archive_names_only_the_changes_that_the_surviving_history_lacks() {
         .view()
         .read(|archive| Ok(surviving.stores[0].view().undone(archive, now, &mut |undone| found.push(undone.key))));
     compared.unwrap().unwrap();
-    assert_eq!(found, [user("edited"), user("revived"), ban("lost")]);
+    assert_eq!(found, [user("edited"), user("revived"), user("rewritten"), ban("lost")]);
 }
 
 #[tokio::test(start_paused = true)]
