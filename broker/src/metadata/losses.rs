@@ -188,7 +188,10 @@ impl Metadata {
         loop {
             if let Some((range, head)) = self.progress().due().zip(self.view().head()) {
                 let waited = due_since.get_or_insert_with(Instant::now).elapsed();
-                if let Err(error) = self.assess(range, head.imported, waited).await {
+                // The epoch has the time of the cluster's clock. The date may have been corrected before or after the
+                // import, so the earlier of both readings counts.
+                let lag = self.node.calendar.wall().0.saturating_sub(self.node.clock.wall().0);
+                if let Err(error) = self.assess(range, WallMs(head.imported.0.saturating_sub(lag)), waited).await {
                     debug!(%error, "can't record yet what the recovery of the route store may have lost");
                 }
             } else {

@@ -282,7 +282,9 @@ impl Backups {
     /// Logs and returns a warning if a partial restore may give the data of a deleted tenant to a new one.
     fn warn_of_reuse(&self, progress: &Progress) -> Option<String> {
         let tenant = progress.tenant();
-        if progress.is_whole() || !is_reused_since(self.store.view(), &tenant, WallMs(progress.wanted.at_millis)) {
+        // A backup has the time of the cluster's clock, and a deletion that of the calendar.
+        let made = WallMs(progress.wanted.at_millis.min(self.node.date_of(progress.wanted.at_millis)));
+        if progress.is_whole() || !is_reused_since(self.store.view(), &tenant, made) {
             return None;
         }
         let warning = format!(
