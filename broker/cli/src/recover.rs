@@ -280,8 +280,8 @@ fn render_surveys(surveys: &Surveys) -> String {
                 lost(range.lost_at_most, range.lost_probably)
             ),
         );
-        if let Some(at) = range.last_change_millis {
-            line(&mut out, format_args!("  {}", later_changes_lost(at)));
+        if let Some(warning) = lost_changes(&range.store, range.lost_at_most, range.last_change_millis) {
+            line(&mut out, format_args!("  {warning}"));
         }
         if let Some(risk) = &range.risk {
             line(&mut out, format_args!("  {risk}"));
@@ -291,6 +291,14 @@ fn render_surveys(surveys: &Surveys) -> String {
         line(&mut out, format_args!("{WRITES}"));
     }
     out
+}
+
+/// Returns the warning that a recovery may undo changes of access. The lost nodes may have had the very first ones.
+fn lost_changes(store: &str, lost_at_most: Option<u64>, last_change_millis: Option<u64>) -> Option<String> {
+    let first = "if users, tokens, bans or settings were changed on the missing nodes, those changes may be lost";
+    last_change_millis
+        .map(later_changes_lost)
+        .or_else(|| (store == "dist" && lost_at_most != Some(0)).then(|| first.to_owned()))
 }
 
 fn render_reports(Recoveries { recoveries }: &Recoveries) -> String {
@@ -310,8 +318,8 @@ fn render_report(report: &Recovered) -> String {
     } else {
         line(&mut out, format_args!("  survivor {survivor}: last entry {last_index}, committed {committed}; {lost}"));
     }
-    if let Some(at) = report.last_change_millis {
-        line(&mut out, format_args!("  {}", later_changes_lost(at)));
+    if let Some(warning) = lost_changes(store, report.lost_at_most, report.last_change_millis) {
+        line(&mut out, format_args!("  {warning}"));
     }
     for member in &report.others {
         line(&mut out, format_args!("  without   {}: {}", columns(member), member.state));
@@ -395,6 +403,14 @@ mod tests {
         let report = Recoveries { recoveries: vec![Recovered::default()] };
         assert!(render_reports(&report).contains("Start the lost nodes only while the surviving nodes run"));
         assert!(!render_reports(&Recoveries::default()).contains("Start the lost nodes"));
+    }
+
+    #[test]
+    fn a_lossy_recovery_warns_of_lost_bans_even_if_the_survivor_has_none() {
+        let warns = |store: &str, lost_at_most| {
+            render_report(&Recovered { store: store.to_owned(), lost_at_most, ..Recovered::default() }).contains("bans")
+        };
+        assert_eq!([warns("dist", Some(2)), warns("dist", Some(0)), warns("inbox", Some(2))], [true, false, false]);
     }
 
     #[test]
