@@ -100,6 +100,9 @@ fn a_bridge_of_the_configuration_passes_messages_back_and_keeps_its_id_and_passw
     assert_eq!(here.messages(1)?, [("commands/1".into(), "on".into())]);
 
     assert_eq!(Client::refused(hall.mqtt(), &Connect::clean(Level::V5, "$bridge/centre"))?, 0x85);
+    let headers = [("tenant_id", "default"), ("client_id", "$bridge/centre"), ("topic_filter", "sensors/#")];
+    let (status, why) = hall.ask("DELETE /unsub", &headers, "")?;
+    assert!(status == 400 && why.contains("change the bridge"), "{status}: {why}");
     for path in ["/api/v1/configuration", "/api/v1/bridges", "/ui/bridges"] {
         let shown = hall.get(path)?.1;
         assert!(shown.contains("centre") && !shown.contains("hunter2"), "{shown}");

@@ -25,6 +25,10 @@ pub(super) async fn change(
     qos: Option<u8>,
 ) -> Option<Result<(), NotChanged>> {
     let id = id(tenant, client)?;
+    if id.client.is_bridge() {
+        let why = "the subscriptions of a bridge follow from its topics; change the bridge instead";
+        return Some(Err(NotChanged::Wrong(why.to_owned())));
+    }
     let here = node.connection_of(&id);
     if here.is_none() && (!node.inbox.leads_session(&id) || node.inbox.holder(&id).is_some()) {
         return None;
