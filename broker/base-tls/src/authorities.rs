@@ -50,6 +50,11 @@ impl<'a> Hierarchy<'a> {
         intermediates.filter(lacks_list).map(|it| it.subject().to_string()).collect()
     }
 
+    /// Returns whether another trusted certificate has signed this one.
+    pub(crate) fn is_subordinate(&self, certificate: &X509Certificate<'_>) -> bool {
+        certificate.subject() != certificate.issuer() && self.issuers(certificate).next().is_some()
+    }
+
     fn is_listed(&self, certificate: &X509Certificate<'_>, lists: &RevocationLists) -> bool {
         if !lists.mention(certificate) {
             return false;

@@ -3,6 +3,7 @@
 use crate::authorities::Hierarchy;
 use crate::legacy::{Version1, check_validity, parse};
 use crate::revocation::{ListExpiry, RevocationLists, Role};
+use crate::roots::Roots;
 use rustls::client::danger::HandshakeSignatureValid;
 use rustls::crypto::{self, WebPkiSupportedAlgorithms, ring};
 use rustls::pki_types::{CertificateDer, UnixTime};
@@ -31,6 +32,7 @@ pub struct TrustedClients {
     authorities: Vec<CertificateDer<'static>>,
     /// The trust anchor of each of the `authorities`.
     anchors: RootCertStore,
+    roots: Roots,
     /// Whether each of the `authorities` is revoked.
     revoked: Vec<bool>,
     subjects: Vec<DistinguishedName>,
@@ -63,8 +65,20 @@ impl TrustedClients {
             withdrawn.extend(gone.map(|(certificate, _)| certificate.subject().as_raw().to_vec()));
         }
         let (subjects, algorithms) = (anchors.subjects(), ring::default_provider().signature_verification_algorithms);
-        let removed = Vec::new();
-        Ok(Self { authorities, anchors, revoked, subjects, withdrawn, removed, unchecked, lists, algorithms, policy })
+        let (roots, removed) = (Roots::new(&authorities)?, Vec::new());
+        Ok(Self {
+            authorities,
+            anchors,
+            roots,
+            revoked,
+            subjects,
+            withdrawn,
+            removed,
+            unchecked,
+            lists,
+            algorithms,
+            policy,
+        })
     }
 
     /// Records which CAs of the listener's previous verifier are no longer trusted, for [`Self::has_withdrawn`].
@@ -139,12 +153,13 @@ impl TrustedClients {
     ) -> Result<(), webpki::Error> {
         let (certificate, usage) = (EndEntityCert::try_from(certificate)?, KeyUsage::client_auth());
         let (algorithms, anchors) = (self.algorithms.all, &self.anchors.roots);
-        let check = |path: &VerifiedPath<'_>| self.check_path(path);
-        certificate.verify_for_usage(algorithms, anchors, intermediates, now, usage, None, Some(&check)).map(drop)
+        let check = |path: &VerifiedPath<'_>| self.check_path(path, now);
+        certificate.verify_for_usage(algorithms, anchors, intermediates, now, usage, None, Some(&check))?;
+        self.roots.check(&certificate, intermediates, algorithms, now)
     }
 
     /// Checks the revocation status of every certificate on a path whose signatures are valid.
-    fn check_path(&self, path: &VerifiedPath<'_>) -> Result<(), webpki::Error> {
+    fn check_path(&self, path: &VerifiedPath<'_>, now: UnixTime) -> Result<(), webpki::Error> {
         if self.lists.is_empty() {
             return Ok(());
         }
@@ -158,6 +173,8 @@ impl TrustedClients {
         let chain: Vec<_> = chain.map(webpki::Cert::der).collect();
         let chain: Vec<_> = chain.iter().map(|der| parse(der)).collect::<Option<_>>().ok_or(webpki::Error::BadDer)?;
         let anchor = parse(&self.authorities[index]).ok_or(webpki::Error::BadDer)?;
+        // Nobody revokes an expired certificate, so it must not stand in for a revoked one with the same key.
+        check_validity(&anchor, now).map_err(|_| webpki::Error::UnknownIssuer)?;
         for (depth, certificate) in chain.iter().enumerate() {
             let issuer = chain.get(depth + 1);
             if issuer.and_then(|it| it.key_usage().ok().flatten()).is_some_and(|usage| !usage.value.crl_sign()) {
@@ -177,7 +194,7 @@ impl TrustedClients {
     fn verify_version_1(&self, old: &Version1<'_>, now: UnixTime) -> Result<(), CertificateError> {
         old.check(now)?;
         let authorities = self.authorities.iter().zip(&self.revoked).filter_map(|(der, it)| Some((parse(der)?, *it)));
-        let signers = authorities.filter(|(authority, _)| old.is_signed_by(authority));
+        let signers = authorities.filter(|(it, _)| old.is_signed_by(it) && check_validity(it, now).is_ok());
         match signers.min_by_key(|(_, is_revoked)| *is_revoked) {
             None => Err(CertificateError::UnknownIssuer),
             Some((_, true)) => Err(CertificateError::Revoked),
@@ -229,7 +246,7 @@ fn certificate_error(error: webpki::Error) -> CertificateError {
         Cause::CertNotValidYet { time, not_before } => CertificateError::NotValidYetContext { time, not_before },
         Cause::CertExpired { time, not_after } => CertificateError::ExpiredContext { time, not_after },
         Cause::InvalidCertValidity => CertificateError::Expired,
-        Cause::UnknownIssuer => CertificateError::UnknownIssuer,
+        Cause::UnknownIssuer | Cause::CertDistrusted => CertificateError::UnknownIssuer,
         Cause::CertRevoked => CertificateError::Revoked,
         Cause::UnknownRevocationStatus => CertificateError::UnknownRevocationStatus,
         Cause::InvalidSignatureForPublicKey => CertificateError::BadSignature,

@@ -8,6 +8,7 @@ mod authorities;
 mod clients;
 mod legacy;
 mod revocation;
+mod roots;
 mod servers;
 
 pub use clients::{ClientPolicy, TrustedClients};

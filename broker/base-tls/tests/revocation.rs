@@ -5,7 +5,10 @@
 mod pki;
 
 use pki::{Kind, Party, accepts, verifier};
-use rcgen::{CrlDistributionPoint, CrlIssuingDistributionPoint, CrlScope, date_time_ymd};
+use rcgen::{
+    BasicConstraints, CertificateParams, CrlDistributionPoint, CrlIssuingDistributionPoint, CrlScope,
+    ExtendedKeyUsagePurpose, GeneralSubtree, IsCa, KeyPair, NameConstraints, date_time_ymd,
+};
 use rustls::pki_types::UnixTime;
 
 fn root_factory_and_device() -> [Party; 3] {
@@ -30,6 +33,42 @@ fn the_list_of_a_root_revokes_an_intermediate_that_is_trusted_alone() {
     let accepted =
         |revoked| accepts(&verifier(&[&factory], &[factory.list(1, []), root.list(1, [revoked])]), &device, &[]);
     assert_eq!([9, factory.serial].map(accepted), [true, false]);
+}
+
+#[test]
+fn an_expired_certificate_does_not_stand_in_for_its_revoked_successor() {
+    let [root, factory, device] = root_factory_and_device();
+    let expired = Party::with("factory", 4, Kind::Authority, Some(&root), |params, key| {
+        params.not_after = date_time_ymd(2020, 1, 1);
+        *key = KeyPair::from_pem(&factory.signer.key().serialize_pem()).unwrap();
+    });
+    for device in [device, Party::new("device", 3, Kind::Version1Client, Some(&factory))] {
+        let lists = |revoked| [factory.list(1, []), root.list(1, [revoked])];
+        let accepted = |revoked| accepts(&verifier(&[&root, &expired, &factory], &lists(revoked)), &device, &[]);
+        assert_eq!([9, factory.serial].map(accepted), [true, false]);
+    }
+}
+
+#[test]
+fn the_limits_of_its_chain_apply_to_a_trusted_intermediate() {
+    type Change = fn(&mut CertificateParams);
+    let accepted = |of_root: Change, of_upper: Change| {
+        let root = Party::with("root", 1, Kind::Authority, None, |params, _| of_root(params));
+        let upper = Party::with("upper", 2, Kind::Authority, Some(&root), |params, _| of_upper(params));
+        let lower = Party::new("lower", 3, Kind::Authority, Some(&upper));
+        accepts(&verifier(&[&root, &upper, &lower], &[]), &Party::new("device", 4, Kind::Client, Some(&lower)), &[])
+    };
+    let nothing: Change = |_| {};
+    let expired: Change = |it| it.not_after = date_time_ymd(2020, 1, 1);
+    let other_names: Change = |it| {
+        let permitted_subtrees = vec![GeneralSubtree::DnsName("a.example".to_owned())];
+        it.name_constraints = Some(NameConstraints { permitted_subtrees, excluded_subtrees: Vec::new() });
+    };
+    assert!(accepted(nothing, nothing));
+    assert!(!accepted(expired, nothing) && !accepted(nothing, expired));
+    assert!(!accepted(other_names, nothing));
+    assert!(!accepted(nothing, |it| it.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth]));
+    assert!(!accepted(nothing, |it| it.is_ca = IsCa::Ca(BasicConstraints::Constrained(0))));
 }
 
 #[test]

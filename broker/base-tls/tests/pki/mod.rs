@@ -28,13 +28,25 @@ pub(crate) enum Kind {
 impl Party {
     /// Creates a certificate, which is self-signed if it has no issuer.
     pub(crate) fn new(name: &str, serial: u64, kind: Kind, issuer: Option<&Self>) -> Self {
-        let (mut params, key) =
+        Self::with(name, serial, kind, issuer, |_, _| {})
+    }
+
+    /// Like [`Self::new`], with changes to the parameters or the key.
+    pub(crate) fn with(
+        name: &str,
+        serial: u64,
+        kind: Kind,
+        issuer: Option<&Self>,
+        change: impl FnOnce(&mut CertificateParams, &mut KeyPair),
+    ) -> Self {
+        let (mut params, mut key) =
             (CertificateParams::new(["localhost".to_owned()]).unwrap(), KeyPair::generate().unwrap());
         params.distinguished_name.push(DnType::CommonName, name);
         params.serial_number = Some(serial.into());
         params.use_authority_key_identifier_extension = true;
         params.is_ca =
             if kind == Kind::Authority { IsCa::Ca(BasicConstraints::Unconstrained) } else { IsCa::ExplicitNoCa };
+        change(&mut params, &mut key);
         let certificate = issuer.map_or_else(|| params.self_signed(&key), |it| params.signed_by(&key, &it.signer));
         let mut der = certificate.unwrap().der().clone();
         if kind == Kind::Version1Client {
