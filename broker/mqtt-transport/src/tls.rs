@@ -266,7 +266,8 @@ fn build(
         None => builder.with_no_client_auth(),
     };
     let mut config = builder.with_single_cert(chain, key).map_err(identity)?;
-    config.ticketer = Arc::new(tickets::Tickets(ring::Ticketer::new().map_err(identity)?));
+    let trusted = clients.iter().flat_map(|clients| clients.known_authorities());
+    config.ticketer = Arc::new(tickets::Tickets::new(ring::Ticketer::new().map_err(identity)?, trusted));
     config.session_storage = Arc::new(rustls::server::NoServerSessionStorage {});
     config.send_tls13_tickets = 1;
     let generation = previous.map_or(0, |previous| previous.generation + 1);
