@@ -536,9 +536,9 @@ impl Shard {
             self.node.registry.claim(id.clone(), me, (&owner, alias.as_ref()), adopts, stamp).ok()
         };
         let claim = || self.node.client_connections.waiting.claim(id, &owner, turn, || self.new_stamp(), register);
-        // The store would refuse a stranger too, but by then its announcement may have ended the owner's connection. A
-        // session that only holds a will is left to the store, because the announcement waits for the end of it.
-        let is_guarded = self.node.other_nodes.is_in_cluster() && self.node.inbox.is_persistent(id);
+        // The store would refuse a stranger too, but by then it may have kept out or disconnected the owner. A session
+        // that only holds a will is left to the store, because the announcement waits for the end of it.
+        let is_guarded = self.node.inbox.is_persistent(id);
         let is_foreign = principal.is_some_and(|client| {
             is_guarded && self.is_stranger(client, id) || self.node.is_session_of_merged_user(client, id, &owner)
         });
