@@ -261,6 +261,9 @@ impl Membership {
             let region = region_of(node.run.node);
             let distant = live.iter().map(|run| run.node).filter(|other| region_of(*other) != region);
             node.client_connections.set_distant(distant.collect());
+            let reporting = live.iter().map(|run| run.node).filter(|it| known.get(*it, facts::LOG_FORMAT).is_some());
+            let left_out = reporting.filter(|other| self.status.host.log_format().has_left_out(*other));
+            node.client_connections.set_left_out(left_out.collect());
             met = live;
             tokio::select! {
                 () = stop.cancelled() => return,

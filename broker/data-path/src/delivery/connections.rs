@@ -92,6 +92,8 @@ pub struct ClientConnections {
     accepted: Mutex<VecDeque<ClientConnection>>,
     /// Nodes in other regions, which are too far away for CONNACK to wait for them.
     distant: Mutex<BTreeSet<NodeId>>,
+    /// Nodes that an upgrade has left out. They accept outdated passwords, so their logins end no connection here.
+    left_out: Mutex<BTreeSet<NodeId>>,
     node: OnceLock<Weak<Node>>,
 }
 
@@ -137,6 +139,7 @@ impl ClientConnections {
             queued: Notify::new(),
             accepted: Mutex::default(),
             distant: Mutex::default(),
+            left_out: Mutex::default(),
             node: OnceLock::new(),
         });
         claims.mesh.serve(Service::CLAIMS, Arc::new(Receiver(Arc::downgrade(&claims))));
@@ -197,6 +200,11 @@ impl ClientConnections {
     /// Sets which nodes are in other regions.
     pub fn set_distant(&self, nodes: BTreeSet<NodeId>) {
         *self.distant.lock() = nodes;
+    }
+
+    /// Sets which nodes an upgrade has left out. Name only certain ones, because a refused list is not sent again.
+    pub fn set_left_out(&self, nodes: BTreeSet<NodeId>) {
+        *self.left_out.lock() = nodes;
     }
 
     /// Queues the complete list of connections for a node that has joined or returned.
@@ -406,6 +414,9 @@ impl Handler for Receiver {
     fn handle(&self, from: NodeRun, body: Bytes, reply: Reply) {
         let Some(claims) = self.0.upgrade() else { return };
         let Some(node) = claims.node.get().and_then(Weak::upgrade) else { return };
+        if claims.left_out.lock().contains(&from.node) {
+            return;
+        }
         match decode(body) {
             Ok((List::Accepted, connections)) => {
                 claims.compare_accepted(&node, from.node, connections);
@@ -460,6 +471,24 @@ mod tests {
                 end = new.answer() => panic!("the new connection ended with {end:?}"),
             }
         }
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_login_at_a_node_that_an_upgrade_has_left_out_ends_no_connection() {
+        let cluster = Cluster::start(2).await;
+        let (node, left_out) = (&cluster.members[0].node, cluster.members[1].node.run);
+        node.client_connections.set_left_out([left_out.node].into());
+        let mut device = cluster.connect(0, clean(Version::V5, "device")).await;
+        let own = node.registry.claims().remove(0);
+        let newer = ClientConnection { stamp: ConnectionNumber(own.stamp.0 + 1), ..own };
+        Receiver(Arc::downgrade(&node.client_connections)).handle(
+            left_out,
+            encode(List::Open, &[newer]),
+            Reply::nobody(),
+        );
+        node.shards_have_delivered().await;
+        device.send(Packet::PingReq).await;
+        assert_eq!(device.answer().await, Some(Packet::PingResp));
     }
 
     #[test]
