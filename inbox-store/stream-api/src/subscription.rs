@@ -127,8 +127,9 @@ impl Subscription {
     /// Returns the [`Self::right`] of each stream of which this one may be a copy, judging by its name.
     #[must_use]
     pub fn rights_of_originals(&self) -> Vec<String> {
-        let ends = ["-restored", "-archived-", "-replaced-"].into_iter().flat_map(|it| self.stream.match_indices(it));
-        ends.filter_map(|(end, _)| Some(format!("$stream/{}", self.stream.get(..end)?))).collect()
+        let ends = ["-restored-", "-archived-", "-replaced-"].into_iter().flat_map(|it| self.stream.match_indices(it));
+        let tagged = ends.filter_map(|(end, _)| self.stream.get(..end));
+        self.stream.strip_suffix("-restored").into_iter().chain(tagged).map(|name| format!("$stream/{name}")).collect()
     }
 }
 
@@ -150,7 +151,9 @@ mod tests {
             ["$stream/t-replaced-0a1b2c3d", "$stream/t"]
         );
         assert_eq!(originals("$share/stream:t-archived-0a1b2c3d:g/#"), ["$stream/t"]);
-        assert!(originals("$share/stream:t-archived/#").is_empty());
+        assert!(
+            originals("$share/stream:t-archived/#").is_empty() && originals("$share/stream:t-restoredb/#").is_empty()
+        );
     }
 
     #[test]
