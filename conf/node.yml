@@ -75,7 +75,7 @@ mqttServiceConfig:
         trustCertsFile:
         # PEM file with revocation lists (CRLs) for client certificates. Empty: revocation is not checked.
         # The whole chain is checked, so the file needs a CRL from every CA up to the root. If one is missing, all
-        # clients with certificates from that CA are refused.
+        # clients with certificates from that CA are refused, but intermediate CAs in trustCertsFile stay trusted.
         crlFile:
         # Client certificate authentication (mTLS). `NONE`: no certificate is needed. `OPTIONAL`: a certificate is
         # verified if the client sends one. `REQUIRED`: the handshake fails without a valid certificate.
