@@ -380,12 +380,17 @@ impl Withdrawal<'_> {
         let route = |filter: &SubscriptionFilter| {
             Route::to_inbox((*id).clone(), (*version).into(), filter.clone(), SubscriptionOptions::default())
         };
-        node.confirm_lineage(id, self.lineage).await?;
-        let removed = node.dist.remove(denied.iter().map(route).collect()).await;
-        removed.map_err(|error| InboxError::Unavailable { cause: error.to_string() })?;
+        let remove_routes = async || {
+            node.confirm_lineage(id, self.lineage).await?;
+            let removed = node.dist.remove(denied.iter().map(route).collect()).await;
+            removed.map_err(|error| InboxError::Unavailable { cause: error.to_string() })
+        };
+        remove_routes().await?;
         self.drop_messages(abandoned).await?;
-        // The subscriptions go last, so that the next review finds them if a step has failed.
-        node.inbox.unsubscribe(id, *version, denied.clone()).await.map(drop)
+        // The subscriptions stay until now, so that the next review finds them if a step has failed.
+        node.inbox.unsubscribe(id, *version, denied.clone()).await?;
+        // A search for missing routes may have added them again meanwhile.
+        remove_routes().await
     }
 
     /// Removes the queued messages that only denied subscriptions match. That includes those below `sent_upto`, which

@@ -133,23 +133,62 @@ async fn add_missing(node: &Node, range: Option<u64>, mut seen: Option<&mut Vec<
     let routes = streams.iter().flat_map(|stream| node.dist.routes_of(stream)).collect();
     let (mut after, mut added) = (None, node.dist.ensure(routes).await.map_err(|error| error.to_string())?);
     loop {
-        let mut page = subscriptions(node, range, after).await?;
+        let mut page = subscriptions(node, range, after.clone()).await?;
         if let Some(seen) = &mut seen {
             for (inbox, incarnation, filter, options) in &page.subscriptions {
                 seen.push(fingerprint(inbox, *incarnation, filter, *options));
             }
         }
         page.subscriptions.retain(|(inbox, incarnation, ..)| !node.is_revived(inbox, *incarnation));
-        let routes = page.subscriptions.into_iter().map(|(inbox, incarnation, filter, options)| {
-            // Number 0 ranks below all connections, so this never replaces a route that a connection has set.
-            Route::to_inbox(inbox, ConnectionOrder { incarnation, number: 0 }, filter, options)
-        });
-        added += node.dist.ensure(routes.collect()).await.map_err(|error| error.to_string())?;
+        let routes = page.subscriptions.iter().cloned().map(lowest_route);
+        let new = node.dist.ensure(routes.collect()).await.map_err(|error| error.to_string())?;
+        if new > 0 {
+            Box::pin(remove_overtaken(node, range, after, page.subscriptions)).await?;
+        }
+        added += new;
         match page.next {
             Some(next) => after = Some(next),
             None => return Ok(added),
         }
     }
+}
+
+/// A stored subscription, with its session and the number of that session.
+type Stored = (ClientKey, u64, SubscriptionFilter, SubscriptionOptions);
+
+/// Returns a route that ranks below all connections, so it never replaces or removes one that a connection has set.
+fn lowest_route((inbox, incarnation, filter, options): Stored) -> Route {
+    Route::to_inbox(inbox, ConnectionOrder { incarnation, number: 0 }, filter, options)
+}
+
+/// Removes the routes of the subscriptions that have ended since their page was read. Nothing else would find such a
+/// route, and it would deliver messages whose subscription is denied.
+async fn remove_overtaken(
+    node: &Node,
+    range: Option<u64>,
+    after: Option<Bytes>,
+    page: Vec<Stored>,
+) -> Result<(), String> {
+    let numbers: BTreeSet<_> = page.iter().map(|(inbox, ..)| node.inbox.number_of(inbox)).collect();
+    for number in numbers {
+        node.inbox.linearize_range(number).await.map_err(|error| error.to_string())?;
+    }
+    let current = subscriptions(node, range, after).await?.subscriptions;
+    let current: BTreeSet<_> =
+        current.iter().map(|(inbox, incarnation, filter, _)| (inbox, incarnation, filter)).collect();
+    let mut ended = Vec::new();
+    for stored in page {
+        let (inbox, incarnation, filter, _) = &stored;
+        if !current.contains(&(inbox, incarnation, filter))
+            && !node.inbox.has_subscription(inbox, *incarnation, filter).await.map_err(|error| error.to_string())?
+        {
+            ended.push(lowest_route(stored));
+        }
+    }
+    if ended.is_empty() {
+        return Ok(());
+    }
+    node.dist.remove(ended).await.map_err(|error| error.to_string())
 }
 
 /// Repairs the subscription routes after a recovery from a lost majority, which may have lost sessions or routes.
@@ -320,6 +359,21 @@ mod tests {
     use crate::testing::{Cluster, persistent};
     use base_types::QoS;
     use mqtt_codec::{Packet, Version};
+
+    #[tokio::test]
+    async fn a_search_leaves_no_route_for_a_subscription_that_has_ended_meanwhile() {
+        let cluster = Cluster::start(1).await;
+        let node = &cluster.members[0].node;
+        let mut device = cluster.connect(0, persistent(Version::V5, "device")).await;
+        device.subscribe_all(["kept", "ended"], QoS::AtLeastOnce).await;
+        let page = subscriptions(node, None, None).await.unwrap().subscriptions;
+        device.unsubscribe("ended").await;
+        assert_eq!(node.dist.ensure(page.iter().cloned().map(lowest_route).collect()).await.unwrap(), 1);
+        remove_overtaken(node, None, None, page).await.unwrap();
+        let mut filters = Vec::new();
+        node.dist.each_route(&mut |route| filters.push(route.filter.to_text())).await.unwrap();
+        assert_eq!(filters, ["kept"]);
+    }
 
     #[tokio::test]
     async fn a_session_whose_recovery_is_being_undone_changes_no_routes() {
