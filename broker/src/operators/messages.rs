@@ -3,7 +3,9 @@
 
 use super::clients::live_subscriptions;
 use crate::services::errors::not_retained;
-use base_types::{ClientId, ClientKey, Message, QoS, SubscriptionFilter, TenantId, TopicFilter, TopicName};
+use base_types::{
+    ClientId, ClientKey, Message, QoS, SubscriptionFilter, TenantId, TopicFilter, TopicName, filter_matches,
+};
 use bytes::Bytes;
 use bytestring::ByteString;
 use dist_worker::api::Matches;
@@ -213,11 +215,17 @@ pub(super) async fn delete_retained(node: &Node, tenant: &TenantId, filter: &str
     }
 }
 
+/// Topics of the broker's own events and statistics, whose subscribers must be able to trust them.
+const BROKERS_TOPICS: [&str; 2] = ["$SYS/events/#", "$SYS/broker/#"];
+
 /// Checks a message of an operator, and converts it into the form in which the node publishes it.
 fn message(node: &Node, tenant: &TenantId, publish: Publish) -> Result<Message, AskError> {
     let topic = TopicName::new(publish.topic.clone());
     let topic = topic.map_err(|error| AskError::Refused(format!("topic {:?}: {error}", publish.topic)))?;
     let payload = Bytes::from(publish.bytes().map_err(AskError::Refused)?);
+    if BROKERS_TOPICS.iter().any(|filter| filter_matches(filter, topic.as_str())) {
+        return Err(AskError::Refused(format!("topic {:?}: only the broker publishes there", publish.topic)));
+    }
     let max = node.tenants.settings(tenant).max_user_payload_bytes as usize;
     if payload.len() > max {
         let why = format!("the payload has {} bytes; MaxUserPayloadBytes allows {max}", payload.len());

@@ -187,3 +187,14 @@ async fn each_message_of_a_read_has_its_own_receivers() {
     let taken = [members[0].payload().await, members[1].payload().await];
     assert_eq!(BTreeSet::from(taken), BTreeSet::from(["4".to_owned(), "5".to_owned()]), "the members take turns");
 }
+
+#[tokio::test]
+async fn an_operator_cannot_forge_events_or_statistics() {
+    let (cluster, tenant) = (Cluster::start(1).await, TenantId::default());
+    let node = &cluster.members[0].node;
+    for (topic, is_allowed) in [("$SYS/events/changed", false), ("$SYS/broker/uptime", false), ("$SYS/site", true)] {
+        let published = messages::publish(node, &tenant, operators(topic, "x"), || Ok(())).await;
+        let retained = messages::retain(node, &tenant, operators(topic, "x"), false, || Ok(())).await;
+        assert_eq!([published.is_ok(), retained.is_ok()], [is_allowed; 2], "{topic}");
+    }
+}
