@@ -281,9 +281,9 @@ pub(crate) struct AdoptOptions {
     /// Whether a client that is connected, or connects before its imported will is published, cancels that will. Set by
     /// [`extended`].
     pub(crate) cancels_wills: bool,
-    /// Whether a session that gains a subscription is detached, which also a node without a replica notices. Set by
-    /// [`extended`].
-    pub(crate) detaches: bool,
+    /// Whether a client gets nothing before it is authorized for it: a session that gains a subscription is detached,
+    /// and a session in use gains only messages that it subscribes to. Set by [`extended`].
+    pub(crate) authorizes: bool,
 }
 
 /// Begins a command. It is a `Vec`, because `BytesMut` calls `memcpy` for every single byte.
@@ -422,7 +422,7 @@ pub(crate) fn subscribe(
     out.into()
 }
 
-/// Sets the flag at the end of a command that changes subscriptions or imports a will. Needs [`EXTENDED_FORMAT`].
+/// Sets the flag at the end of a command that changes subscriptions or imports a part. Needs [`EXTENDED_FORMAT`].
 pub(crate) fn extended(command: &[u8]) -> Bytes {
     command.iter().copied().chain([1]).collect()
 }
@@ -651,7 +651,7 @@ impl Command {
                 let range = if kind == ADOPT_RANGED { Some(r.u8()?) } else { None };
                 let (lineage, incarnation, part) = (r.u64()?, r.varint()?, Part::decode(&mut r)?);
                 let (hands_on, is_extended) = (kind != ADOPT, read_extended(&mut r)?);
-                let options = AdoptOptions { range, hands_on, cancels_wills: is_extended, detaches: is_extended };
+                let options = AdoptOptions { range, hands_on, cancels_wills: is_extended, authorizes: is_extended };
                 Self::Adopt { lineage, incarnation, part, options }
             }
             SETTLE_ENDED => Self::SettleEnded { incarnations: read_list(&mut r, Reader::varint)? },

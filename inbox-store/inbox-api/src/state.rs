@@ -547,7 +547,8 @@ pub struct InboxStats {
     pub rejected: u64,
     /// Number of messages dropped for [`DropCause::Expired`].
     pub expired: u64,
-    /// Number of messages that were still queued when their session ended.
+    /// Number of messages that were still queued when their session ended, or that an import has left out because the
+    /// client's current session does not subscribe to them.
     pub discarded: u64,
     /// Number of sessions that have ended because their client stayed away for too long.
     pub expired_sessions: u64,

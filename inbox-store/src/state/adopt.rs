@@ -1,5 +1,6 @@
 //! Import of persistent sessions from another cluster that was joined to this one, as a change of the replicated state.
 
+use super::attach::subscriptions;
 use super::{Notice, State, Timer, later};
 use crate::command::AdoptOptions;
 use crate::corrupt;
@@ -17,11 +18,12 @@ use crate::seqs::Seqs;
 use crate::transfer::adoption::{self, Part, WillHandling};
 use crate::transfer::import::Added;
 use base_kv_api::{ApplyCx, KvError, KvSpace};
-use base_types::{ClientKey, SubscriptionFilter, SubscriptionOptions, WallMs};
+use base_types::{ClientKey, Message, SubscriptionFilter, SubscriptionOptions, WallMs};
 use bytes::Bytes;
 use inbox_api::{DEFERRED_SECS, InboxStats, SessionRules, SessionVersion, WillFate};
 use std::sync::Arc;
 use std::time::Duration;
+use topic_trie::TopicTrie;
 
 /// Minimum time between the import of a will and its publication. Its client can still cancel it in this time.
 const WILL_WAIT: Duration = Duration::from_secs(5);
@@ -73,6 +75,15 @@ fn take_unknown(
         space.put(&key, &known);
     }
     Ok(unknown)
+}
+
+/// Returns whether one of the filters matches the topic of an encoded message.
+fn is_matched(filters: &TopicTrie<()>, message: &[u8]) -> bool {
+    let mut is_matched = false;
+    if let Some(topic) = Message::topic_in(message) {
+        filters.for_each_match(topic, |()| is_matched = true);
+    }
+    is_matched
 }
 
 impl State {
@@ -144,13 +155,13 @@ impl State {
                 adopted
             }
             (Part::Entries(entries), Some(adopted)) => {
-                let adopted = self.adopt_entries(adopted, entries, false, space);
+                let adopted = self.adopt_entries(adopted, entries, false, options, space)?;
                 note_restored(adopted, incarnation, space)?;
                 adopted
             }
             (Part::ArchivedEntries(entries), Some(adopted)) if self.inboxes.contains_key(&adopted.target) => {
                 let unknown = take_unknown(&key, entries, space)?;
-                let adopted = self.adopt_entries(adopted, &unknown, true, space);
+                let adopted = self.adopt_entries(adopted, &unknown, true, options, space)?;
                 note_restored(adopted, incarnation, space)?;
                 adopted
             }
@@ -314,14 +325,14 @@ impl State {
         cx: &ApplyCx,
         target: u64,
         subscriptions: &[(SubscriptionFilter, SubscriptionOptions)],
-        AdoptOptions { detaches, .. }: AdoptOptions,
+        AdoptOptions { authorizes, .. }: AdoptOptions,
         space: &mut dyn KvSpace,
     ) -> Result<(), KvError> {
         let Some(inbox) = self.inboxes.get_mut(&target) else { return Ok(()) };
         let (is_connected, is_persistent) =
             (matches!(inbox.record.holder, Holder::Attached(_)), inbox.record.expiry_secs > 0);
         // Such a session would end with its connection, and lose its queue.
-        if detaches && is_connected && !is_persistent {
+        if authorizes && is_connected && !is_persistent {
             return Ok(());
         }
         let mut has_gained = false;
@@ -337,7 +348,7 @@ impl State {
         }
         if has_gained && is_connected && is_persistent {
             self.interrupt(target);
-            if detaches {
+            if authorizes {
                 self.leave(cx, target, WillFate::Defer { secs: DEFERRED_SECS }, space)?;
             }
         }
@@ -347,18 +358,42 @@ impl State {
         Ok(())
     }
 
+    /// Returns the topic filters of a session, unless it still is as the import has created it.
+    fn filters_if_used(&self, adopted: Adopted, space: &dyn KvSpace) -> Result<Option<TopicTrie<()>>, KvError> {
+        if self.inboxes.get(&adopted.target).is_none_or(|inbox| adopted.whole && inbox.record.version.attach == 1) {
+            return Ok(None);
+        }
+        let mut filters = TopicTrie::new();
+        for (filter, _) in subscriptions(adopted.target, space)?.iter().filter(|(it, _)| it.stream().is_none()) {
+            filters.insert(filter.topic_filter(), ());
+        }
+        Ok(Some(filters))
+    }
+
     /// Queues imported messages. The limits of the queue don't apply, because the other cluster has already
     /// acknowledged these messages to their publishers. With `is_archived`, the caller has left out the repetitions.
+    ///
+    /// A message is authorized through its subscription, which a session in use may have lost during the import, or
+    /// never gained. Such a message counts as discarded with the session that it comes from.
     fn adopt_entries(
         &mut self,
         mut adopted: Adopted,
         entries: &[(u64, EntryHead, Bytes)],
         is_archived: bool,
+        AdoptOptions { authorizes, .. }: AdoptOptions,
         space: &mut dyn KvSpace,
-    ) -> Adopted {
+    ) -> Result<Adopted, KvError> {
+        let filters = if authorizes { self.filters_if_used(adopted, space)? } else { None };
         let (target, first) = (adopted.target, if is_archived { 0 } else { adopted.next_seq });
         for (seq, head, message) in entries.iter().filter(|(seq, ..)| *seq >= first) {
             let Some(inbox) = self.inboxes.get_mut(&target) else { break };
+            if filters.as_ref().is_some_and(|filters| !is_matched(filters, message)) {
+                self.ledger.count(|stats| {
+                    stats.stored += 1;
+                    stats.discarded += 1;
+                });
+                continue;
+            }
             let new = NewEntry { head: head.clone(), body: EntryBody::Inline(message.clone()) };
             // In another archive, the number may belong to a message that waits for its PUBCOMP.
             let is_released = is_archived && inbox.released.iter().any(|released| released.seq == *seq);
@@ -389,7 +424,7 @@ impl State {
                 }
             }
         }
-        adopted
+        Ok(adopted)
     }
 
     /// Returns when a will with this delay is due. Times are truncated to milliseconds, so a delay gets 1 ms more, and

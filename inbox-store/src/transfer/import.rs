@@ -136,12 +136,7 @@ impl SessionRange {
         let is_upgraded = self.range.may_write(adoption::RESUMABLE_FORMAT);
         let part = if is_upgraded { Cow::Borrowed(part) } else { part.for_older_nodes()? };
         let adopt = command::adopt(source, number, &part, self.number, self.range.may_write(command::HANDING_FORMAT));
-        let has_extension = matches!(*part, Part::Inbox(_) | Part::Will { .. } | Part::Subscriptions(_));
-        Some(if has_extension && self.range.may_write(command::EXTENDED_FORMAT) {
-            command::extended(&adopt)
-        } else {
-            adopt
-        })
+        Some(if self.range.may_write(command::EXTENDED_FORMAT) { command::extended(&adopt) } else { adopt })
     }
 
     /// Sends the commands of one session, which have an effect only in their order. Returns that effect, if known.

@@ -39,7 +39,7 @@ fn session() -> ImportedSession {
             inbound: vec![PacketId::new(77).unwrap()],
             will: None,
         }),
-        subscriptions: vec![(SubscriptionFilter::parse(&"a/#".into()).unwrap(), SubscriptionOptions::default())],
+        subscriptions: vec![(SubscriptionFilter::parse(&"t/#".into()).unwrap(), SubscriptionOptions::default())],
         messages: (8..12).map(entry).collect(),
     }
 }
@@ -135,13 +135,40 @@ async fn a_connected_client_must_connect_again_if_its_session_gains_a_subscripti
 }
 
 #[tokio::test]
-async fn a_session_that_ends_with_its_connection_gains_no_subscription() {
+async fn a_session_that_ends_with_its_connection_gains_no_subscription_and_none_of_its_messages() {
     let node = Node::new();
     node.attach(Attach { owner: "ann".into(), ..attach("c", 60) }).await;
     let last = node.attach(Attach { owner: "ann".into(), ..attach("c", 0) }).await;
-    node.store.import(restored(1, 0)).await.unwrap();
+    node.store.import(restored(1, 4)).await.unwrap();
     assert!(node.store.owns(&inbox("c"), last));
-    assert_eq!(node.store.stats().subscriptions.all, 0);
+    let stats = node.store.stats();
+    assert_eq!((stats.subscriptions.all, stats.queued_messages, stats.discarded), (0, 0, 4));
+}
+
+#[tokio::test]
+async fn a_subscription_that_ends_during_an_import_gets_no_later_message() {
+    for (is_merged, ends) in [(false, false), (false, true), (true, false), (true, true)] {
+        let node = Node::new();
+        if is_merged {
+            node.attach(attach("c", 100)).await;
+        }
+        node.store.import(ImportedSession { messages: Vec::new(), ..session() }).await.unwrap();
+        let version = node.attach(attach("c", 100)).await;
+        if ends {
+            let filters = session().subscriptions.into_iter().map(|(filter, _)| filter).collect();
+            node.store.unsubscribe(&inbox("c"), version, filters).await.unwrap();
+        }
+        node.store.import(ImportedSession { state: None, subscriptions: Vec::new(), ..session() }).await.unwrap();
+        let stats = node.store.stats();
+        assert_eq!((stats.queued_messages, stats.discarded), if ends { (0, 4) } else { (4, 0) }, "merged: {is_merged}");
+    }
+}
+
+#[tokio::test]
+async fn a_session_that_the_import_creates_keeps_the_messages_of_its_former_subscriptions() {
+    let node = Node::new();
+    node.store.import(ImportedSession { subscriptions: Vec::new(), ..session() }).await.unwrap();
+    assert_eq!(node.store.stats().queued_messages, 4);
 }
 
 #[tokio::test]

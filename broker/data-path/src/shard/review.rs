@@ -386,17 +386,19 @@ impl Withdrawal<'_> {
             removed.map_err(|error| InboxError::Unavailable { cause: error.to_string() })
         };
         remove_routes().await?;
-        self.drop_messages(abandoned).await?;
+        let checked = self.drop_messages(self.session.first_seq, abandoned).await?;
         // The subscriptions stay until now, so that the next review finds them if a step has failed.
         node.inbox.unsubscribe(id, *version, denied.clone()).await?;
-        // A search for missing routes may have added them again meanwhile.
-        remove_routes().await
+        // A restore may have added routes and messages for them meanwhile.
+        remove_routes().await?;
+        self.drop_messages(checked, abandoned).await.map(drop)
     }
 
     /// Removes the queued messages that only denied subscriptions match. That includes those below `sent_upto`, which
     /// may never have been sent. Another member gets those of a shared subscription. Adds a message to `abandoned` once
-    /// its removal is committed, if the client may hold its packet id.
-    async fn drop_messages(&self, abandoned: &mut Vec<u64>) -> Result<(), InboxError> {
+    /// its removal is committed, if the client may hold its packet id. Begins at the number `from`, and returns the
+    /// number at which to continue.
+    async fn drop_messages(&self, mut from: u64, abandoned: &mut Vec<u64>) -> Result<u64, InboxError> {
         let Self { shard, id, version, session, denied, kept, .. } = self;
         let node = &shard.node;
         let member = Member::new((*id).clone(), Giver::Connected(*version), Filters::new(denied.iter().cloned()));
@@ -408,10 +410,9 @@ impl Withdrawal<'_> {
         // No connection has sent a QoS 2 message whose packet id is not freed yet.
         let unsent = if session.unfreed.is_empty() { repeats } else { repeats.min(session.unfreed.start) };
         let may_be_held = |entry: &Entry| entry.qos == QoS::ExactlyOnce && entry.seq < sent_upto(entry).min(unsent);
-        let mut from = session.first_seq;
         loop {
             let mut entries = node.inbox.fetch(id, *version, from, PAGE, PAGE_BYTES).await?;
-            let Some(last) = entries.last() else { return Ok(()) };
+            let Some(last) = entries.last() else { return Ok(from) };
             from = last.seq + 1;
             entries
                 .retain(|entry| any_matches(denied, &entry.message.topic) && !any_matches(kept, &entry.message.topic));
@@ -434,10 +435,7 @@ impl Withdrawal<'_> {
 }
 
 fn any_matches(filters: &[SubscriptionFilter], topic: &TopicName) -> bool {
-    filters.iter().filter(|filter| filter.stream().is_none()).any(|filter| match filter {
-        SubscriptionFilter::Normal(filter) => filter.matches(topic),
-        SubscriptionFilter::Shared(shared) => shared.filter.matches(topic),
-    })
+    filters.iter().filter(|filter| filter.stream().is_none()).any(|filter| filter.topic_filter().matches(topic))
 }
 
 #[cfg(test)]

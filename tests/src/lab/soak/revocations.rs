@@ -260,6 +260,7 @@ pub(super) fn deny_subscription(site: &mut Site<'_>) -> io::Result<()> {
         return site.without_fault(super::service::resume_during_outage);
     }
     if site.step.is("by", "rules-before-restore") {
+        site.without_fault(restore_denied_queue)?;
         return site.without_fault(restore_denied_subscription);
     }
     site.without_fault(|site| {
@@ -317,6 +318,26 @@ fn restore_denied_subscription(site: &mut Site<'_>) -> io::Result<()> {
     let name = format!("{tenant}/online");
     let resume = Connect { login: Some((&name, PASSWORD)), ..Connect::persistent(Level::V5, "online") };
     require_nothing(site, read(Client::connect(mqtt, &resume)?), "a resumed session with a denied subscription")?;
+    site.insist(&["tenant", "delete", &tenant, "--yes"])
+}
+
+/// Restores the queue of a subscription that is denied by now, while the client's session ends with its connection.
+fn restore_denied_queue(site: &mut Site<'_>) -> io::Result<()> {
+    let (tenant, node, file) = (site.fresh_name() + "-queue", site.draw_working()?, site.fresh_file() + "-queue");
+    let (mqtt, persistent) = (site.cluster.mqtt(node), Connect::persistent(Level::V5, "brief"));
+    add_user(site, &tenant)?;
+    subscribe(&mut connect(site, mqtt, &tenant, persistent)?, "secret")?;
+    publish(site, &tenant, "in a restored queue")?;
+    site.insist(&["backup", "create", &file])?;
+    subscribe(&mut connect(site, mqtt, &tenant, Connect { clean: true, ..persistent })?, "open")?;
+    let mut client = connect(site, mqtt, &tenant, Connect { session_expiry: 0, ..persistent })?;
+    deny_subscribing(site, &tenant, &["brief"])?;
+    site.insist(&["restore", &file, "--tenant", &tenant, "--only", "sessions:brief"])?;
+    client.publish("open", ALLOWED, 1, false)?;
+    let first = client.message()?.payload;
+    if first != ALLOWED {
+        site.load.report(Breach::Access, format!("a client got the message {first:?} of a denied subscription"));
+    }
     site.insist(&["tenant", "delete", &tenant, "--yes"])
 }
 
