@@ -394,8 +394,8 @@ tenantSettings:
   OutBoundBufferBytes: 16777216
   # Maximum outbound bandwidth per connection. Excess data is delayed. 0: no limit. (0 to 2⁶⁴-1 B/s)
   OutBoundBandWidth: 0
-  # Whether the tenant's clients may connect. Setting it to false disconnects them and suppresses all of the tenant's
-  # will messages. (true or false)
+  # Whether the tenant's clients may connect. Setting it to false disconnects them, and drops the wills that are due
+  # while it is false. (true or false)
   Enabled: true
   # Pins the tenant's clients to the nodes whose `group` label (clusterConfig.labels) has this value. Those nodes refuse
   # tenants that have a different group or none. Empty: use the nodes that are not in any tenant's group.

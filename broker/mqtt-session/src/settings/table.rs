@@ -168,8 +168,8 @@ macro_rules! client_settings {
                 out_bound_buffer_bytes: u64 = 16_777_216, "OutBoundBufferBytes" in 65_536..=u64::MAX, "B";
                 /// Maximum outbound bandwidth per connection. Excess data is delayed. 0: no limit.
                 out_bound_band_width: u64 = 0, "OutBoundBandWidth" in 0..=u64::MAX, "B/s";
-                /// Whether the tenant's clients may connect. Setting it to false disconnects them and suppresses all of
-                /// the tenant's will messages.
+                /// Whether the tenant's clients may connect. Setting it to false disconnects them, and drops the wills
+                /// that are due while it is false.
                 enabled: bool = true, "Enabled";
                 /// Pins the tenant's clients to the nodes whose `group` label (clusterConfig.labels) has this value.
                 /// Those nodes refuse tenants that have a different group or none. Empty: use the nodes that are not in
