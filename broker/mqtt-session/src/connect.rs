@@ -301,8 +301,10 @@ impl Session {
             },
             Phase::Leaving { close, will } => {
                 self.phase = Phase::Closed;
-                if result.is_ok() {
-                    out.push(Action::Detach { expiry_secs: None, will });
+                if let Ok(attached) = result {
+                    // A refused client must not reserve its client id with a new session.
+                    let ends = matches!(close, CloseReason::Refused(_)) && !attached.session_present;
+                    out.push(Action::Detach { expiry_secs: ends.then_some(0), will });
                 }
                 out.push(Action::Close(close));
                 Ok(())

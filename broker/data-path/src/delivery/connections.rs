@@ -10,23 +10,27 @@
 //! and if the next connection is authenticated while the first one still [waits](super::waiting) to be announced.
 //!
 //! A node confirms an announcement when its older connections have released their sessions. Otherwise the new
-//! connection could reach the session store before the old one's DISCONNECT, and publish its will.
+//! connection could reach the session store before the old one's DISCONNECT, and publish its will. The
+//! confirmation names the connections whose client id another user has, so that they create no session.
 //!
 //! After a partition, two nodes may have a connection of the same client. So a node that joins or returns, or that did
-//! not confirm an announcement, gets the complete list of connections from each other node.
+//! not confirm an announcement, gets the complete list of connections from each other node. A node first catches up on
+//! users and bans, so that a revoked client doesn't displace another user ([`Node::end_revoked`]).
 //!
 //! A connection that has come and gone meanwhile has replaced the older one too, and its number can make the older
 //! one's messages count as late. The store ends the older connection only if that has a stored session. So the complete
 //! list is followed by the connections that the node has accepted last, even if they have ended ([`List::Accepted`]).
 
+mod wire;
+
+use self::wire::{List, decode, decode_refused, encode, encode_all, encode_refused};
 use crate::delivery::live::SessionRef;
 use crate::delivery::mailbox::ShardCommand;
 use crate::delivery::node::Node;
 use crate::delivery::waiting::Waiting;
 use base_rpc::{CallError, Handler, Lane, Mesh, Reply, Service};
-use base_types::wire::{Reader, WireError, put_prefixed, put_varint};
-use base_types::{ClientId, ClientKey, NodeId, NodeRun, TenantId, WallMs};
-use bytes::{BufMut, Bytes, BytesMut};
+use base_types::{ClientKey, NodeId, NodeRun, TenantId, WallMs};
+use bytes::Bytes;
 use bytestring::ByteString;
 use futures_util::FutureExt;
 use futures_util::future::join_all;
@@ -45,8 +49,6 @@ use tracing::debug;
 
 /// Maximum number of connections in [`List::Accepted`].
 const ACCEPTED_MAX: usize = 32 * 1024;
-/// Maximum number of clients' connections in one announcement to another node.
-const PER_CALL: usize = 1024;
 /// Maximum number of clients' connections that wait to be announced to other nodes. If there are more, all other nodes
 /// get the complete list of connections instead.
 const QUEUE_MAX: usize = 256 * 1024;
@@ -68,15 +70,8 @@ pub(crate) struct ClientConnection {
     /// Verified user name; empty for an anonymous client.
     pub(crate) user: ByteString,
     pub(crate) stamp: ConnectionNumber,
-}
-
-/// Kind of a list of connections, and its first byte on the wire.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum List {
-    /// Connections that are open.
-    Open = 1,
-    /// Accepted connections, which may have ended. Release 0.3.0 refuses this list.
-    Accepted = 2,
+    /// Whether the user may not replace an anonymous client. Never set while a node may run release 0.3.0.
+    pub(crate) spares_anonymous: bool,
 }
 
 /// Announces to the other nodes which clients are connected to this node. Ends a connection to this node if a
@@ -110,12 +105,23 @@ struct Queue {
 
 /// Announcement of connections on its way to the other nodes.
 #[derive(Clone, Default)]
-pub(crate) struct Announcement(CancellationToken);
+pub(crate) struct Announcement(Arc<Replies>);
+
+#[derive(Default)]
+struct Replies {
+    are_complete: CancellationToken,
+    refused: Mutex<BTreeSet<ConnectionNumber>>,
+}
 
 impl Announcement {
     /// Waits until the reachable nodes of this region have the announcement, for at most [`CONNACK_WAITS`].
-    pub(crate) async fn arrived(self) {
-        drop(tokio::time::timeout(CONNACK_WAITS, self.0.cancelled()).await);
+    pub(crate) async fn arrived(&self) {
+        drop(tokio::time::timeout(CONNACK_WAITS, self.0.are_complete.cancelled()).await);
+    }
+
+    /// Returns whether a node has replied that another user has the client id of this connection.
+    pub(crate) fn is_refused(&self, connection: ConnectionNumber) -> bool {
+        self.0.refused.lock().contains(&connection)
     }
 }
 
@@ -124,6 +130,13 @@ impl Node {
     /// because both are the same user, if only under another name.
     pub fn is_same_user(&self, tenant: &TenantId, owner: &str, earlier: &str) -> bool {
         owner == earlier || self.is_renamed_user(tenant, owner, earlier)
+    }
+
+    /// Waits until this node has ended the connections whose access is revoked by now. Gives up without a quorum.
+    async fn end_revoked(&self) {
+        if self.confirm_routes().await.is_ok() && self.refresh_access() {
+            self.shards_have_delivered().await;
+        }
     }
 }
 
@@ -176,8 +189,8 @@ impl ClientConnections {
     /// Waits until the connections of a client that have ended on other nodes have released its session, as long as
     /// CONNACK would. Ends no connection: it announces one without a number or a user, which never stays ([`stays`]).
     pub(crate) async fn until_released(&self, id: &ClientKey) {
-        let nobody = ClientConnection { id: id.clone(), user: ByteString::new(), stamp: ConnectionNumber(0) };
-        self.tell(nobody).arrived().await;
+        let (user, stamp) = Default::default();
+        self.tell(ClientConnection { id: id.clone(), user, stamp, spares_anonymous: false }).arrived().await;
     }
 
     /// Records that a connection is accepted, for nodes that have missed its announcement.
@@ -194,7 +207,7 @@ impl ClientConnections {
     /// Makes the next announcement arrive before its connection waits for it, as if that thread were preempted.
     #[cfg(test)]
     pub(crate) fn confirm_in_advance(&self) {
-        self.queue.lock().announcement.0.cancel();
+        self.queue.lock().announcement.0.are_complete.cancel();
     }
 
     /// Sets which nodes are in other regions.
@@ -234,7 +247,8 @@ impl ClientConnections {
             }
             let Queue { connections, all_to, all_to_all, announcement } = std::mem::take(&mut *self.queue.lock());
             // The announcement has arrived when the last task has dropped its guard.
-            let (bodies, in_flight) = (encode_all(List::Open, &connections), Arc::new(announcement.0.drop_guard()));
+            let in_flight = Arc::new(announcement.0.are_complete.clone().drop_guard());
+            let bodies = encode_all(List::Open, &connections);
             let (peers, now) = (node.other_nodes.peers(), Instant::now());
             // A dead node gets the complete list of connections when it returns.
             missed.retain(|peer, _| peers.contains(peer));
@@ -243,7 +257,8 @@ impl ClientConnections {
             let all_to: Vec<_> = peers.iter().copied().filter(wants_all).collect();
             for peer in peers.into_iter().filter(|peer| !bodies.is_empty() && !missed.contains_key(peer)) {
                 let guard = (!self.distant.lock().contains(&peer)).then(|| Arc::clone(&in_flight));
-                let sent = send(Arc::clone(&self.mesh), peer, bodies.clone()).inspect(|_| drop(guard));
+                let sent =
+                    send(Arc::clone(&self.mesh), peer, bodies.clone(), announcement.clone()).inspect(|_| drop(guard));
                 base_task::critical("connection announcement").spawn_in(&mut sending, sent);
             }
             for peer in all_to {
@@ -257,9 +272,9 @@ impl ClientConnections {
     /// Ends duplicate connections of clients. `connections` are clients that are connected to node `from`. If such a
     /// client is also connected to this node, [`stays`] decides which of its two connections stays. If the connection
     /// to this node stays, announces it again, so that node `from` ends its own connection. Otherwise ends the
-    /// connection to this node. Returns a channel for each ended connection, which closes when its session is released.
-    fn compare(&self, node: &Node, from: NodeId, connections: Vec<ClientConnection>) -> Vec<oneshot::Receiver<()>> {
-        let mut releases = Vec::new();
+    /// connection to this node.
+    fn compare(&self, node: &Node, from: NodeId, connections: Vec<ClientConnection>) -> Compared {
+        let (mut releases, mut refused, mut defended) = (Vec::new(), Vec::new(), Vec::new());
         for other in connections {
             self.newest.fetch_max(other.stamp.0, Ordering::AcqRel);
             self.waiting.note(&other);
@@ -270,7 +285,7 @@ impl ClientConnections {
                 releases.push(end(node, found, false));
                 continue;
             };
-            let (ours, theirs) = ((own.stamp, node.run.node, &own.user), (other.stamp, from, &other.user));
+            let (ours, theirs) = ((&own, node.run.node), (&other, from));
             // The other node may not know the rename. So it can only make this connection yield: if it let this one
             // stay, both nodes could keep theirs.
             if own.stamp < other.stamp && node.is_renamed_user(&own.id.tenant, &own.user, &other.user) {
@@ -279,14 +294,29 @@ impl ClientConnections {
                 if own.stamp < other.stamp {
                     command(node, session, ShardCommand::Outlived(session, other.stamp.0));
                 }
-                self.tell(own);
+                if own.user == other.user {
+                    self.tell(own);
+                } else {
+                    refused.push(other.stamp);
+                    defended.push(own);
+                }
             } else {
                 // A connection without a user name can belong to the same client as one with a user name.
                 let is_stranger = own.user != other.user && !own.user.is_empty();
                 releases.push(end(node, session, is_stranger));
             }
         }
-        releases
+        Compared { releases, refused, defended }
+    }
+
+    /// Announces connections again that stay instead of another user's, unless they turn out to be revoked.
+    async fn defend(self: Arc<Self>, node: Arc<Node>, connections: Vec<ClientConnection>) {
+        node.end_revoked().await;
+        for own in connections {
+            if node.registry.find_claim(&own.id).is_some_and(|(_, current)| current == own) {
+                self.tell(own);
+            }
+        }
     }
 
     /// Compares the connections to this node with newer ones that node `from` has accepted. These may have ended, so an
@@ -297,7 +327,7 @@ impl ClientConnections {
             self.waiting.note(&other);
             let older = node.registry.find_claim(&other.id).filter(|(_, own)| own.stamp < other.stamp);
             let Some((session, own)) = older else { continue };
-            let (ours, theirs) = ((own.stamp, node.run.node, &own.user), (other.stamp, from, &other.user));
+            let (ours, theirs) = ((&own, node.run.node), (&other, from));
             if stays(ours, theirs) && !node.is_renamed_user(&own.id.tenant, &own.user, &other.user) {
                 command(node, session, ShardCommand::Outlived(session, other.stamp.0));
             } else {
@@ -307,6 +337,16 @@ impl ClientConnections {
     }
 }
 
+/// Outcome of [`ClientConnections::compare`].
+struct Compared {
+    /// Channel for each ended connection to this node, which closes when its session is released.
+    releases: Vec<oneshot::Receiver<()>>,
+    /// Connections to the other node whose client id belongs to another user.
+    refused: Vec<ConnectionNumber>,
+    /// Connections to this node that stay instead of these.
+    defended: Vec<ClientConnection>,
+}
+
 /// Decides which of two connections with the same client id stays. Returns true for the connection to this node
 /// (`own`), and false for the connection to another node (`other`). Both nodes decide alike.
 ///
@@ -314,14 +354,17 @@ impl ClientConnections {
 /// - The user names differ: the older connection stays, so that nobody can disconnect a stranger by using the same
 ///   client id.
 /// - Only one connection has a user name: this connection stays. The connection without a user name may belong to the
-///   same client, and come from a time when the broker required no passwords.
-fn stays(own: (ConnectionNumber, NodeId, &ByteString), other: (ConnectionNumber, NodeId, &ByteString)) -> bool {
-    if own.2.is_empty() != other.2.is_empty() {
-        return !own.2.is_empty();
+///   same client, and come from a time when the broker required no passwords. But a user who
+///   [spares anonymous clients](ClientConnection::spares_anonymous) is a stranger to them.
+fn stays((own, here): (&ClientConnection, NodeId), (other, there): (&ClientConnection, NodeId)) -> bool {
+    if other.stamp == ConnectionNumber::default() {
+        return true;
     }
-    let own_is_newer = (own.0, own.1) > (other.0, other.1);
-    let same_user = own.2 == other.2;
-    own_is_newer == same_user
+    if own.user.is_empty() != other.user.is_empty() && !own.spares_anonymous && !other.spares_anonymous {
+        return !own.user.is_empty();
+    }
+    let own_is_newer = (own.stamp, here) > (other.stamp, there);
+    own_is_newer == (own.user == other.user)
 }
 
 /// Ends a connection to this node. `is_stranger` says whether the other connection with its client id belongs to
@@ -340,12 +383,14 @@ fn command(node: &Node, session: SessionRef, command: ShardCommand) {
     }
 }
 
-/// Sends encoded lists of connections to another node. Returns that node, and whether it has received all lists.
-async fn send(mesh: Arc<dyn Mesh>, to: NodeId, bodies: Arc<[Bytes]>) -> (NodeId, bool) {
+/// Sends encoded lists of connections to another node. Returns that node, and whether it has received all lists. Records
+/// its replies in `announcement`.
+async fn send(mesh: Arc<dyn Mesh>, to: NodeId, bodies: Arc<[Bytes]>, announcement: Announcement) -> (NodeId, bool) {
     for body in &*bodies {
         match mesh.call(to, Lane::Data, Service::CLAIMS, body.clone(), DEADLINE).await {
+            Ok(reply) => announcement.0.refused.lock().extend(decode_refused(&reply)),
             // A node refuses the call while it has no clients yet.
-            Ok(_) | Err(CallError::Refused { .. }) => {}
+            Err(CallError::Refused { .. }) => {}
             Err(error) => {
                 debug!(
                     %to,
@@ -364,47 +409,13 @@ async fn send(mesh: Arc<dyn Mesh>, to: NodeId, bodies: Arc<[Bytes]>) -> (NodeId,
 /// Sends the complete list of connections to another node.
 async fn send_all(mesh: Arc<dyn Mesh>, node: Arc<Node>, to: NodeId) -> (NodeId, bool) {
     // An empty list goes first, because listing all connections would be wasted work if the node can't be reached.
-    if !send(Arc::clone(&mesh), to, Arc::new([encode(List::Open, &[])])).await.1 {
+    if !send(Arc::clone(&mesh), to, Arc::new([encode(List::Open, &[])]), Announcement::default()).await.1 {
         return (to, false);
     }
+    node.end_revoked().await;
     let open = encode_all(List::Open, &node.registry.claims());
     let accepted = encode_all(List::Accepted, node.client_connections.accepted.lock().make_contiguous());
-    send(mesh, to, open.iter().chain(accepted.iter()).cloned().collect()).await
-}
-
-fn encode_all(list: List, connections: &[ClientConnection]) -> Arc<[Bytes]> {
-    connections.chunks(PER_CALL).map(|part| encode(list, part)).collect()
-}
-
-fn encode(list: List, connections: &[ClientConnection]) -> Bytes {
-    let mut out = BytesMut::with_capacity(1 + connections.len() * 48);
-    out.put_u8(list as u8);
-    for connection in connections {
-        put_prefixed(&mut out, connection.id.tenant.as_str().as_bytes());
-        put_prefixed(&mut out, connection.id.client.as_str().as_bytes());
-        put_prefixed(&mut out, connection.user.as_bytes());
-        put_varint(&mut out, connection.stamp.0);
-    }
-    out.freeze()
-}
-
-fn decode(body: Bytes) -> Result<(List, Vec<ClientConnection>), WireError> {
-    let mut r = Reader::new(body);
-    let first = r.u8()?;
-    let list = [List::Open, List::Accepted].into_iter().find(|list| *list as u8 == first);
-    let list = list.ok_or(WireError::UnknownFormat(first))?;
-    let mut connections = Vec::new();
-    while !r.is_empty() {
-        let tenant = TenantId::new(r.text("tenant")?).map_err(|_| WireError::Text("tenant"))?;
-        let client = ClientId::new(r.text("client id")?).map_err(|_| WireError::Text("client id"))?;
-        let user = r.text("user")?;
-        connections.push(ClientConnection {
-            id: ClientKey { tenant, client },
-            user,
-            stamp: ConnectionNumber(r.varint()?),
-        });
-    }
-    Ok((list, connections))
+    send(mesh, to, open.iter().chain(accepted.iter()).cloned().collect(), Announcement::default()).await
 }
 
 /// Receives announcements of clients' connections from other nodes.
@@ -423,13 +434,17 @@ impl Handler for Receiver {
                 reply.send(Bytes::new());
             }
             Ok((List::Open, connections)) => {
-                let releases = claims.compare(&node, from.node, connections);
+                let Compared { releases, refused, defended } = claims.compare(&node, from.node, connections);
+                if !defended.is_empty() {
+                    base_task::critical("connection announcement").spawn(claims.defend(node, defended));
+                }
+                let refused = encode_refused(&refused);
                 if releases.is_empty() {
-                    return reply.send(Bytes::new());
+                    return reply.send(refused);
                 }
                 base_task::critical("connection announcement").spawn(async move {
                     drop(tokio::time::timeout(CONNACK_WAITS.min(DEADLINE / 2), join_all(releases)).await);
-                    reply.send(Bytes::new());
+                    reply.send(refused);
                 });
             }
             Err(error) => debug!(
@@ -448,7 +463,7 @@ mod tests {
     use super::*;
     use crate::testing::{Cluster, clean, persistent};
     use base_rpc::MemHub;
-    use base_types::Incarnation;
+    use base_types::{ClientId, Incarnation};
     use mqtt_codec::{Packet, Version};
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -493,22 +508,30 @@ mod tests {
 
     #[test]
     fn both_nodes_agree_which_connection_stays() {
-        let (ann, bob, nobody) = (ByteString::from_static("ann"), ByteString::from_static("bob"), ByteString::new());
-        let users = [&ann, &bob, &nobody];
-        for numbers in [(1, 2), (2, 1), (5, 5)] {
-            for (a_user, b_user) in users.iter().flat_map(|a| users.iter().map(move |b| (*a, *b))) {
-                let a = (ConnectionNumber(numbers.0), NodeId(1), a_user);
-                let b = (ConnectionNumber(numbers.1), NodeId(2), b_user);
-                let a_stays = stays(a, b);
-                assert!(a_stays != stays(b, a), "one stays, one ends");
-                let a_is_newer = (a.0, a.1) > (b.0, b.1);
-                let expected = match (a_user.is_empty(), b_user.is_empty()) {
-                    (true, false) => false,
-                    (false, true) => true,
-                    _ => a_is_newer == (a_user == b_user),
-                };
-                assert_eq!(a_stays, expected);
+        let id = ClientKey { tenant: TenantId::default(), client: ClientId::new("c").unwrap() };
+        let connection = |(user, spares_anonymous): (&'static str, bool), number| ClientConnection {
+            id: id.clone(),
+            user: user.into(),
+            stamp: ConnectionNumber(number),
+            spares_anonymous,
+        };
+        let (ann, bob, guarded, anonymous) = (("ann", false), ("bob", false), ("ann", true), ("", false));
+        for (older, newer, older_stays) in [
+            (ann, ann, false),
+            (ann, guarded, false),
+            (anonymous, anonymous, false),
+            (ann, bob, true),
+            (ann, anonymous, true),
+            (guarded, anonymous, true),
+            (anonymous, ann, false),
+            (anonymous, guarded, true),
+        ] {
+            // With equal numbers, the connection to the node with the higher id counts as newer.
+            for number in [5, 6] {
+                let (a, b) = ((&connection(older, 5), NodeId(1)), (&connection(newer, number), NodeId(2)));
+                assert_eq!((stays(a, b), stays(b, a)), (older_stays, !older_stays), "{older:?} {newer:?}");
             }
+            assert!(stays((&connection(older, 5), NodeId(1)), (&connection(anonymous, 0), NodeId(2))));
         }
     }
 
@@ -522,20 +545,5 @@ mod tests {
         let third = claims.stamp(WallMs(9_000));
         assert!(first < second && ConnectionNumber(5_000) < second && second < third);
         assert_eq!(third, ConnectionNumber(9_000));
-    }
-
-    #[test]
-    fn connections_survive_the_wire_and_garbage_is_refused() {
-        let id = ClientKey { tenant: TenantId::default(), client: ClientId::new("c").unwrap() };
-        let connections = vec![
-            ClientConnection { id: id.clone(), user: ByteString::from_static("ann"), stamp: ConnectionNumber(7) },
-            ClientConnection { id, user: ByteString::new(), stamp: ConnectionNumber(u64::MAX) },
-        ];
-        for list in [List::Open, List::Accepted] {
-            let body = encode(list, &connections);
-            assert_eq!(decode(body.clone()), Ok((list, connections.clone())));
-            assert!(decode(body.slice(..body.len() - 1)).is_err());
-        }
-        assert!(decode(Bytes::from_static(&[9])).is_err());
     }
 }

@@ -113,7 +113,7 @@ mod tests {
         {
             let turn = waiting.enter(&id, ann.clone(), || ConnectionNumber(5));
             let (user, stamp) = (ByteString::from_static(user), ConnectionNumber(stamp));
-            waiting.note(&ClientConnection { id: id.clone(), user, stamp });
+            waiting.note(&ClientConnection { id: id.clone(), user, stamp, spares_anonymous: false });
             let claimed = waiting.claim(&id, &ann, Some(&turn), || ConnectionNumber(9), |_| Some(()));
             assert_eq!(claimed.ok().flatten().map(|(stamp, ())| stamp.0), expected);
         }

@@ -389,6 +389,9 @@ impl Shard {
                 }
             };
             tokio::join!(announcement.arrived(), Box::pin(learn_session));
+            if announcement.is_refused(stamp) {
+                return Err(AttachError::NotOwner);
+            }
             // The store takes the request for a new one, although each of these waits may have outlasted a partition.
             if self.is_login_over(me) {
                 return Err(AttachError::Superseded);
@@ -532,9 +535,9 @@ impl Shard {
         let connected = self.node.owners.has_renames().then(|| self.node.registry.user(id)).flatten();
         let alias = connected.filter(|user| self.node.is_renamed_user(&id.tenant, &owner, user));
         let (me, turn) = (conn.me, rulings.turn.as_ref());
-        let register = |stamp: ConnectionNumber| {
-            self.node.registry.claim(id.clone(), me, (&owner, alias.as_ref()), adopts, stamp).ok()
-        };
+        let spares_anonymous = adopts == Adopts::Nobodys && !owner.is_empty() && self.node.inbox.is_upgraded();
+        let connection = |stamp| ClientConnection { id: id.clone(), user: owner.clone(), stamp, spares_anonymous };
+        let register = |stamp| self.node.registry.claim(connection(stamp), me, alias.as_ref(), adopts).ok();
         let claim = || self.node.client_connections.waiting.claim(id, &owner, turn, || self.new_stamp(), register);
         // The store would refuse a stranger too, but by then it may have kept out or disconnected the owner. A session
         // that only holds a will is left to the store, because the announcement waits for the end of it.
@@ -547,8 +550,7 @@ impl Shard {
             conn.report.refusal = Some(Reason::OtherUser);
             return Err(ReasonCode::ClientIdentifierNotValid.into());
         };
-        let announce =
-            || self.node.client_connections.tell(ClientConnection { id: id.clone(), user: owner.clone(), stamp });
+        let announce = || self.node.client_connections.tell(connection(stamp));
         let announcement = self.node.other_nodes.is_in_cluster().then(announce);
         conn.identity.is_claimed = true;
         self.node.tenants.enter(&conn.identity.tenant, self.index);
@@ -560,9 +562,10 @@ impl Shard {
 
     /// Releases a stored session whose connection ended before it had the session.
     fn give_back(&self, id: ClientKey, result: Result<Opened, AttachError>) {
-        // The client got no CONNACK, so its will is not published.
-        if let Some(version) = result.ok().and_then(|opened| opened.attached.version) {
-            self.detach_unused(Detach { inbox: id, version, expiry_secs: None, will: WillFate::Discard });
+        // The client got no CONNACK, so its will is not published, and a new session must not reserve the client id.
+        if let Ok(Opened { attached: Attached { version: Some(version), session_present, .. }, .. }) = result {
+            let expiry_secs = (!session_present).then_some(0);
+            self.detach_unused(Detach { inbox: id, version, expiry_secs, will: WillFate::Discard });
         }
     }
 

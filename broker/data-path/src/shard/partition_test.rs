@@ -4,8 +4,10 @@ use super::detach_test::with_will;
 use crate::records::counters;
 use crate::testing::{Cluster, Device, Fate, Member, clean, persistent, publish, until};
 use async_trait::async_trait;
-use base_types::{ClientId, ClientKey, QoS, TenantId};
-use mqtt_auth::{Access, AccessConfig, Answer, ConnectInfo, Grant, Provider, UserName};
+use base_types::{ClientId, ClientKey, QoS, TenantId, WallMs};
+use inbox_api::WillFate;
+use management::model::BanKind;
+use mqtt_auth::{Access, AccessConfig, Anonymous, Answer, ConnectInfo, Grant, ListenerAccess, Provider, UserName};
 use mqtt_codec::{Connect, Disconnect, Packet, Publish, ReasonCode, Version};
 use mqtt_session::Settings;
 use retain_store::RetainConfig;
@@ -19,7 +21,8 @@ struct AnyUser;
 #[async_trait]
 impl Provider for AnyUser {
     async fn login(&self, info: &ConnectInfo) -> Answer {
-        Answer::Accept(Grant::to(UserName::new(info.username.as_deref().unwrap()).unwrap()))
+        let user = info.username.as_deref().and_then(UserName::new);
+        user.map_or(Answer::NotMine(None), |user| Answer::Accept(Grant::to(user)))
     }
 }
 
@@ -168,6 +171,76 @@ async fn a_stranger_does_not_end_the_connection_of_an_owner_who_is_still_connect
         owner.send(Packet::PingReq).await;
         assert_eq!(owner.answer().await, Some(Packet::PingResp));
     }
+}
+
+/// Requires that the second node refuses a login, that this stores no session, and that `owner` stays connected.
+async fn assert_kept_out(cluster: &Cluster, mut stranger: Device, owner: &mut Device) {
+    let Some(Packet::ConnAck(ack)) = stranger.answer().await else { panic!("the stranger got no CONNACK") };
+    assert_eq!(ack.reason_code, ReasonCode::ClientIdentifierNotValid);
+    assert_eq!(cluster.members[0].node.inbox.stats().inboxes, 0);
+    owner.send(Packet::PingReq).await;
+    assert_eq!(owner.answer().await, Some(Packet::PingResp));
+}
+
+#[tokio::test]
+async fn a_stranger_creates_no_session_for_the_id_of_a_client_with_a_clean_session() {
+    let cluster = start(2).await;
+    let mut owner = cluster.connect(0, of("ann", "device")).await;
+    // This drops the first node's own announcement, which may come too late.
+    cluster.members[1].node.client_connections.set_left_out([cluster.members[0].node.run.node].into());
+    let connect = Connect { username: Some("bob".into()), ..persistent(Version::V5, "device") };
+    assert_kept_out(&cluster, Device::begin(cluster.members[1].at, connect).await, &mut owner).await;
+}
+
+#[tokio::test]
+async fn a_client_that_was_banned_during_a_partition_does_not_displace_the_next_user_of_its_id() {
+    let cluster = start(2).await;
+    let (majority, cut_off) = (&cluster.members[0], &cluster.members[1]);
+    let mut banned = cluster.connect(1, of("bob", "device")).await;
+    cluster.cut(0, 1);
+    let mut successor = cluster.connect(0, of("ann", "device")).await;
+
+    cut_off.to_confirm.is_electing.store(true, Ordering::Relaxed);
+    cluster.skip(Duration::from_secs(1));
+    let before = cut_off.node.clock.now();
+    cluster.links.heal();
+    until("the second node waits to catch up", || cut_off.node.confirmation.is_wanted_since(before)).await;
+    cut_off.node.bans.set(&TenantId::default(), BanKind::User, "bob", Some(WallMs(u64::MAX)));
+    cut_off.node.recheck_access();
+    cut_off.to_confirm.is_electing.store(false, Ordering::Relaxed);
+    assert!(matches!(banned.answer().await, Some(Packet::Disconnect(_))));
+    cut_off.node.confirm_routes().await.unwrap();
+    // The announcement of this client follows any that the second node has queued meanwhile.
+    cluster.connect(1, of("ann", "marker")).await;
+    majority.node.shards_have_delivered().await;
+    successor.send(Packet::PingReq).await;
+    assert_eq!(successor.answer().await, Some(Packet::PingResp));
+}
+
+#[tokio::test]
+async fn a_login_that_is_refused_during_the_takeover_leaves_no_new_session() {
+    let cluster = start(2).await;
+    let Member { node, at, to_inboxes, .. } = &cluster.members[0];
+    to_inboxes.doom("device", Fate::Late);
+    let connect = Connect { username: Some("bob".into()), ..persistent(Version::V5, "device") };
+    let mut stranger = Device::begin(*at, connect).await;
+    until("the client waits for its session", || to_inboxes.has_come()).await;
+    let id = ClientKey { tenant: TenantId::default(), client: ClientId::new("device").unwrap() };
+    node.disconnect(node.registry.find(&id).unwrap(), ReasonCode::ClientIdentifierNotValid, WillFate::Publish);
+    assert!(matches!(stranger.answer().await, Some(Packet::ConnAck(ack)) if ack.reason_code.is_error()));
+    to_inboxes.release().await;
+    node.shards_have_delivered().await;
+    until("the session has ended", || node.inbox.owner(&id).is_none()).await;
+}
+
+#[tokio::test]
+async fn a_user_of_another_listener_does_not_replace_an_anonymous_client_at_another_node() {
+    let open = ListenerAccess { name: "open".into(), anonymous: Anonymous::Always, ..ListenerAccess::default() };
+    let access = Access::open(AccessConfig { listeners: vec![open], ..AccessConfig::default() }).unwrap();
+    let cluster =
+        Cluster::start_with(2, RetainConfig::default(), access.with_providers([Arc::new(AnyUser) as _])).await;
+    let mut owner = cluster.connect(0, clean(Version::V5, "device")).await;
+    assert_kept_out(&cluster, Device::begin(cluster.members[1].at, of("ann", "device")).await, &mut owner).await;
 }
 
 #[tokio::test]

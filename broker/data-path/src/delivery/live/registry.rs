@@ -24,6 +24,8 @@ struct Claim {
     user: ByteString,
     /// Number that orders the connections of this client on all nodes. The newest one has the largest number.
     stamp: ConnectionNumber,
+    /// See [`SentClaim::spares_anonymous`].
+    spares_anonymous: bool,
     /// Whether the connection still takes messages. If not, it only waits until its session counts as disconnected.
     is_open: bool,
 }
@@ -34,7 +36,12 @@ pub(crate) struct OtherUser;
 
 impl Claim {
     fn to_send(&self, id: &ClientKey) -> SentClaim {
-        SentClaim { id: id.clone(), user: self.user.clone(), stamp: self.stamp }
+        SentClaim {
+            id: id.clone(),
+            user: self.user.clone(),
+            stamp: self.stamp,
+            spares_anonymous: self.spares_anonymous,
+        }
     }
 }
 
@@ -43,17 +50,16 @@ impl Registry {
     /// connection belongs to another user, unless `adopts` allows the takeover or `alias` is that user.
     pub(crate) fn claim(
         &self,
-        id: ClientKey,
+        SentClaim { id, user, stamp, spares_anonymous }: SentClaim,
         session: SessionRef,
-        (user, alias): (&ByteString, Option<&ByteString>),
+        alias: Option<&ByteString>,
         adopts: Adopts,
-        stamp: ConnectionNumber,
     ) -> Result<Option<SessionRef>, OtherUser> {
         let mut sessions = self.sessions.write();
-        if sessions.get(&id).is_some_and(|claim| !adopts.allows(user, &claim.user) && alias != Some(&claim.user)) {
+        if sessions.get(&id).is_some_and(|claim| !adopts.allows(&user, &claim.user) && alias != Some(&claim.user)) {
             return Err(OtherUser);
         }
-        let before = sessions.insert(id, Claim { session, user: user.clone(), stamp, is_open: true });
+        let before = sessions.insert(id, Claim { session, user, stamp, spares_anonymous, is_open: true });
         Ok(before.map(|claim| claim.session).filter(|before| *before != session))
     }
 
@@ -112,19 +118,14 @@ mod tests {
         let registry = Registry::default();
         let id = ClientKey { tenant: TenantId::default(), client: ClientId::new("c").unwrap() };
         let session = |slot| SessionRef { shard: 0, slot, generation: 1 };
-        let (ann, bob) = (ByteString::from_static("ann"), ByteString::from_static("bob"));
-        assert_eq!(
-            registry.claim(id.clone(), session(1), (&ann, None), Adopts::Anonymous, ConnectionNumber(1)),
-            Ok(None)
-        );
-        assert_eq!(
-            registry.claim(id.clone(), session(2), (&bob, None), Adopts::Anonymous, ConnectionNumber(1)),
-            Err(OtherUser)
-        );
-        assert_eq!(
-            registry.claim(id.clone(), session(3), (&ann, None), Adopts::Anonymous, ConnectionNumber(1)),
-            Ok(Some(session(1)))
-        );
+        let claim = |user: &'static str, slot, adopts| {
+            let new =
+                SentClaim { id: id.clone(), user: user.into(), stamp: ConnectionNumber(1), spares_anonymous: false };
+            registry.claim(new, session(slot), None, adopts)
+        };
+        assert_eq!(claim("ann", 1, Adopts::Anonymous), Ok(None));
+        assert_eq!(claim("bob", 2, Adopts::Anonymous), Err(OtherUser));
+        assert_eq!(claim("ann", 3, Adopts::Anonymous), Ok(Some(session(1))));
         registry.close(&id, session(1));
         assert!(registry.is_open(&id));
         registry.release(&id, session(1));
@@ -132,14 +133,7 @@ mod tests {
         registry.close(&id, session(3));
         assert!(!registry.is_open(&id), "the connection has ended, although it still has the client id");
         registry.release(&id, session(3));
-        let nobody = ByteString::new();
-        assert_eq!(
-            registry.claim(id.clone(), session(4), (&nobody, None), Adopts::Nobodys, ConnectionNumber(1)),
-            Ok(None)
-        );
-        assert_eq!(
-            registry.claim(id, session(5), (&bob, None), Adopts::Anonymous, ConnectionNumber(1)),
-            Ok(Some(session(4)))
-        );
+        assert_eq!(claim("", 4, Adopts::Nobodys), Ok(None));
+        assert_eq!(claim("bob", 5, Adopts::Anonymous), Ok(Some(session(4))));
     }
 }
