@@ -26,6 +26,7 @@ mod setup;
 mod shrink;
 mod site;
 mod steps;
+mod strangers;
 mod streams;
 mod successors;
 mod survivors;

@@ -218,7 +218,18 @@ pub(super) static KINDS: &[Kind] = &[
         Access,
         access::reuse_name,
         &[
-            ("of", &["user", "client", "abandoned-client", "waiting-client", "tenant", "restored-tenant"]),
+            (
+                "of",
+                &[
+                    "user",
+                    "client",
+                    "abandoned-client",
+                    "waiting-client",
+                    "connected-client",
+                    "tenant",
+                    "restored-tenant",
+                ],
+            ),
             ("node", &["cut-off", "suspended"]),
         ],
     ),
