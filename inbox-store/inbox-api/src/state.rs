@@ -109,6 +109,8 @@ pub enum SessionRules {
     OfOwner = 1,
     /// The rules came with the login, for example in a JWT, so only the connection knows them.
     OfLogin = 2,
+    /// Like [`Self::OfOwner`], for a user of the cluster or of a file, whose own rules are gone once it is removed.
+    OfListedOwner = 3,
 }
 
 /// Latest connection of a session, as far as a node knows.

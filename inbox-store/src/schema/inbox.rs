@@ -115,6 +115,7 @@ pub(crate) fn read_with_rules(r: &mut Reader) -> Result<(u8, SessionRules), Wire
         0 => SessionRules::Unknown,
         1 => SessionRules::OfOwner,
         2 => SessionRules::OfLogin,
+        3 => SessionRules::OfListedOwner,
         other => return Err(WireError::Invalid { what: "the access rules of a session", value: u64::from(other) }),
     };
     Ok((byte % (1 << RULES_SHIFT), rules))
@@ -268,7 +269,9 @@ mod tests {
         fn record()(
             (incarnation, attach, messages, bytes, policy) in any::<(u64, u64, u64, u64, u8)>(),
             owner in "[a-z]{0,9}",
-            rules in prop::sample::select(vec![SessionRules::Unknown, SessionRules::OfOwner, SessionRules::OfLogin]),
+            rules in prop::sample::select(vec![
+                SessionRules::Unknown, SessionRules::OfOwner, SessionRules::OfLogin, SessionRules::OfListedOwner,
+            ]),
             (attached, node, run, at) in any::<(bool, u64, u64, u64)>(),
             expiry_secs in any::<u32>(),
             (will_delay, since, hands_on, was_chosen, is_paused) in any::<(Option<u32>, u64, bool, bool, bool)>(),

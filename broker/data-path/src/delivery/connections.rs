@@ -383,8 +383,8 @@ fn command(node: &Node, session: SessionRef, command: ShardCommand) {
     }
 }
 
-/// Sends encoded lists of connections to another node. Returns that node, and whether it has received all lists. Records
-/// its replies in `announcement`.
+/// Sends encoded lists of connections to another node. Returns that node, and whether it has received all lists.
+/// Records its replies in `announcement`.
 async fn send(mesh: Arc<dyn Mesh>, to: NodeId, bodies: Arc<[Bytes]>, announcement: Announcement) -> (NodeId, bool) {
     for body in &*bodies {
         match mesh.call(to, Lane::Data, Service::CLAIMS, body.clone(), DEADLINE).await {

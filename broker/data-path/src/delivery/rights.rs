@@ -193,15 +193,20 @@ impl Node {
                 return check(rights);
             }
         }
-        let (access, is_by_name) = (&self.access, session.rules == SessionRules::OfOwner);
+        let (access, mut names) = (&self.access, self.principals(id, &session.owner));
+        // A removed user may return with rules of its own, so those for a JWT or a certificate with its name don't
+        // count.
+        if session.rules == SessionRules::OfListedOwner && !names.iter().any(|it| access.is_listed(it)) {
+            names.retain(|it| it.user.is_none());
+        }
+        let is_by_name = matches!(session.rules, SessionRules::OfOwner | SessionRules::OfListedOwner);
         // With Mosquitto's rules, a subscription to `#` would otherwise fill its queue with denied messages.
         let may_have_rules = !is_by_name && !access.accepts_wide_filters();
         let of_name = |it: Principal| {
             let stored = if is_by_name { access.by_name(&it) } else { access.of_stored(&it) };
             stored.into_iter().chain(access.of_unlisted(&it, may_have_rules))
         };
-        let rights = self.principals(id, &session.owner).into_iter().flat_map(of_name);
-        let rights: Vec<_> = rights.filter(Permissions::may_connect).collect();
+        let rights: Vec<_> = names.into_iter().flat_map(of_name).filter(Permissions::may_connect).collect();
         let result = check(&rights);
         let mut known = self.rights.0.write();
         if known.generation != generation || known.clients.len() >= CLIENTS_MAX {

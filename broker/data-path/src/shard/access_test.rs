@@ -329,6 +329,44 @@ async fn start_with_tokens(size: u64, division: Division) -> Cluster {
     cluster
 }
 
+/// Provider whose users have their own rules for the topic `own`, unless they are removed.
+#[derive(Default)]
+struct Removable(AtomicBool);
+
+#[async_trait]
+impl Provider for Removable {
+    async fn login(&self, info: &ConnectInfo) -> Answer {
+        Named.login(info).await
+    }
+
+    fn standing(&self, _: &Principal) -> Standing {
+        let rules = Rules::parse("rules: [{allow: all, topics: own}]").unwrap();
+        if self.0.load(Ordering::Relaxed) { Standing::Unknown } else { Standing::Listed(Rights::Rules(rules.into())) }
+    }
+}
+
+#[tokio::test]
+async fn the_session_of_a_removed_user_keeps_queuing_although_a_token_could_have_its_name() {
+    let (users, config) = (Arc::<Removable>::default(), AccessConfig::default());
+    let access = Access::open(config).unwrap().with_providers([Arc::new(Tokens) as _, Arc::clone(&users) as _]);
+    let cluster = Cluster::start_with(1, RetainConfig::default(), access).await;
+    let set_removed = |is_removed| {
+        users.0.store(is_removed, Ordering::Relaxed);
+        set_rules(&cluster, "user boss\ntopic #");
+    };
+    set_removed(false);
+    let mut device = cluster.connect(0, login(ANN, persistent(Version::V5, "device"))).await;
+    device.subscribe("own", QoS::AtLeastOnce).await;
+    device.send(Packet::Disconnect(Default::default())).await;
+    device.closed().await;
+    let mut publisher = cluster.connect(0, login(ANN_WITH_TOKEN, clean(Version::V5, "publisher"))).await;
+    for (is_removed, payload) in [(true, "during"), (false, "after")] {
+        set_removed(is_removed);
+        publisher.publish(publish("own", payload, QoS::AtLeastOnce, 1)).await;
+    }
+    assert_eq!(cluster.connect(0, login(ANN, persistent(Version::V5, "device"))).await.payload().await, "during");
+}
+
 #[tokio::test]
 async fn a_denied_job_that_another_node_returns_reaches_the_authorized_member() {
     const JOBS: usize = 24;

@@ -418,7 +418,7 @@ impl Shard {
             expected: None,
         };
         let is_unchanged = |before: &Ownership| {
-            before.owner == attach.owner && (before.rules == SessionRules::OfLogin || rules == SessionRules::OfOwner)
+            before.owner == attach.owner && (before.rules == SessionRules::OfLogin || rules != SessionRules::OfLogin)
         };
         let unchanged = self.node.inbox.ownership(&id).filter(is_unchanged).map(|before| before.version.incarnation);
         let has_user = !attach.owner.is_empty();

@@ -152,8 +152,11 @@ impl Identity {
 
     /// Returns where other nodes can find the rules of this client.
     pub(super) fn session_rules(&self, access: &Access) -> SessionRules {
-        let is_of_login = |client| access.has_rules_of_login(client, self.connect_info.is_some());
-        if self.principal.as_ref().is_some_and(is_of_login) { SessionRules::OfLogin } else { SessionRules::OfOwner }
+        match &self.principal {
+            Some(client) if access.has_rules_of_login(client, self.connect_info.is_some()) => SessionRules::OfLogin,
+            Some(client) if client.is_cluster_user() || access.is_listed(client) => SessionRules::OfListedOwner,
+            _ => SessionRules::OfOwner,
+        }
     }
 
     pub(super) fn is_logged_in(&self) -> bool {
