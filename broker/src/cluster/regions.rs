@@ -213,7 +213,9 @@ impl Status {
     pub(crate) fn regions(&self) -> Regions {
         let (agent, active) = (&self.active_region.agent, self.active_region.get());
         let stores: Vec<Landscape> = self.controls.iter().map(|control| control.landscape()).collect();
-        let ranges: Vec<_> = self.controls.iter().flat_map(|control| control.diagnosis().ranges).collect();
+        // The new ranges of sessions that are being spread count too, because the move can end at any moment.
+        let all = self.controls.iter().zip(&stores).flat_map(|(control, store)| control.diagnosis_of(store).ranges);
+        let ranges: Vec<_> = all.collect();
         let known = stores.first().map(|landscape| &landscape.nodes);
         let view = |node: &Member| known.and_then(|nodes| nodes.get(&NodeId(node.0)));
         // The roster has the nodes that have been down ever since this one started.
