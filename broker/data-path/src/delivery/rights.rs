@@ -199,6 +199,11 @@ impl Node {
         if session.rules == SessionRules::OfListedOwner && !names.iter().any(|it| access.is_listed(it)) {
             names.retain(|it| it.user.is_none());
         }
+        // Any user may resume an anonymous session. One must if passwords are mandatory, and an imported session may
+        // only have lost its username.
+        if !access.accepts_anonymous_anywhere() || session.rules == SessionRules::Unknown && access.has_users() {
+            names.retain(|it| it.user.is_some());
+        }
         let is_by_name = matches!(session.rules, SessionRules::OfOwner | SessionRules::OfListedOwner);
         // With Mosquitto's rules, a subscription to `#` would otherwise fill its queue with denied messages.
         let may_have_rules = !is_by_name && !access.accepts_wide_filters();

@@ -368,6 +368,38 @@ async fn the_session_of_a_removed_user_keeps_queuing_although_a_token_could_have
 }
 
 #[tokio::test]
+async fn an_anonymous_session_keeps_queuing_for_a_user_if_it_is_imported_or_passwords_are_required() {
+    assert!(queues_for_anonymous(Anonymous::Never, SessionRules::OfOwner).await);
+    assert!(queues_for_anonymous(Anonymous::Always, SessionRules::Unknown).await);
+    assert!(!queues_for_anonymous(Anonymous::Always, SessionRules::OfOwner).await);
+}
+
+/// Returns whether a session without an owner queues a topic that only a user may read.
+async fn queues_for_anonymous(anonymous: Anonymous, rules: SessionRules) -> bool {
+    let config = AccessConfig { anonymous, ..AccessConfig::default() };
+    let access = Access::open(config).unwrap().with_providers([Arc::new(Named) as _]);
+    let cluster = Cluster::start_with(1, RetainConfig::default(), access).await;
+    set_rules(&cluster, "user ann\ntopic read own");
+    let node = &cluster.members[0].node;
+    let id = ClientKey { tenant: TenantId::default(), client: ClientId::new("device").unwrap() };
+    let attach = Attach {
+        inbox: id.clone(),
+        clean_start: true,
+        expiry_secs: 600,
+        owner: "".into(),
+        adopts: Adopts::Nobodys,
+        rules,
+        node: node.run,
+        since: 0,
+        will: None,
+        limits: Settings::default().queue_limits(),
+        expected: None,
+    };
+    let version = node.inbox.attach(attach).await.unwrap().version.unwrap();
+    node.may_receive(&id.tenant, &id.client, version.incarnation, &TopicName::new("own").unwrap())
+}
+
+#[tokio::test]
 async fn a_denied_job_that_another_node_returns_reaches_the_authorized_member() {
     const JOBS: usize = 24;
     let cluster = start_with_tokens(2, Division::Whole).await;

@@ -94,6 +94,12 @@ impl Access {
         self.anonymous != Anonymous::Never
     }
 
+    /// Returns whether clients may connect to any listener without a user name.
+    #[must_use]
+    pub fn accepts_anonymous_anywhere(&self) -> bool {
+        self.everywhere().any(Self::accepts_anonymous)
+    }
+
     /// Returns the users and rules that apply to a connected client: those of the listener that accepted it.
     pub(super) fn of(&self, client: &Principal) -> &Self {
         let listener = client.accepted.as_ref().and_then(|accepted| accepted.listener);
