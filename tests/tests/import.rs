@@ -2,6 +2,7 @@
 
 use hermod_tests::wire::{Connect, Level};
 use hermod_tests::{Client, Node, NodeSetup, hermod};
+use serde_json::json;
 use std::io;
 use std::path::Path;
 use std::process::{Command, Output};
@@ -103,5 +104,23 @@ fn the_data_goes_to_the_wanted_tenant() -> io::Result<()> {
     assert!(node.run(&["client", "old", "--end-session", "--yes"])?.0);
     let warnings = String::from_utf8_lossy(&import(&node, &file)?.stderr).into_owned();
     assert!(warnings.contains("left out the session of client \"old\""), "{warnings}");
+    Ok(())
+}
+
+#[test]
+fn a_doubtful_session_is_merged_if_its_user_has_already_returned() -> io::Result<()> {
+    let top = "allowAnonymous: true\nauth: {providers: [clusterUsers]}\n".to_owned();
+    let node = Node::start(NodeSetup { top, ..NodeSetup::default() })?;
+    assert_eq!(node.ask("POST /api/v1/users", &[], r#"{"name": "ann", "password": "secret"}"#)?.0, 200);
+    for (number, user, is_merged) in [(1, "ann", true), (2, "bob", false)] {
+        let id = format!("of-{user}");
+        let connect = Connect { login: Some(("ann", "secret")), ..Connect::persistent(Level::V5, &id) };
+        Client::connect(node.mqtt(), &connect)?.disconnect()?;
+        let state = json!({"user": user, "isUserDoubtful": true, "expirySeconds": 600});
+        let sessions = json!([{"number": number, "clientId": id, "state": state}]);
+        let data = json!({"source": "0123456789abcdef", "sessions": sessions});
+        let (status, result) = node.ask("POST /api/v1/import", &[], &data.to_string())?;
+        assert_eq!((status, !result.contains("another user")), (200, is_merged), "{result}");
+    }
     Ok(())
 }

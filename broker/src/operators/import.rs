@@ -156,6 +156,7 @@ impl Nodes {
     ) -> Result<ImportedSession, AskError> {
         let ForeignSession { number, client_id, state, subscriptions, messages } = session;
         let client = valid(ClientId::new(client_id).ok(), "a client id in the import")?;
+        let inbox = ClientKey { tenant: tenant.clone(), client };
         let mut entries = Vec::new();
         for ForeignMessage { number: seq, packet } in messages {
             let (message, publish) = self.publish_of(&packet)?;
@@ -173,30 +174,32 @@ impl Nodes {
             }
         }
         Ok(ImportedSession {
-            inbox: ClientKey { tenant: tenant.clone(), client },
+            state: state.map(|state| self.state_of(&inbox, state)).transpose()?,
+            inbox,
             source,
             number,
-            state: state.map(|state| self.state_of(tenant, state)).transpose()?,
             subscriptions: subscriptions.iter().map(|text| subscription_of(text)).collect::<Result<_, _>>()?,
             messages: entries,
         })
     }
 
-    fn state_of(&self, tenant: &TenantId, state: ForeignState) -> Result<ImportedState, AskError> {
-        let settings = self.node.tenants.settings(tenant);
-        let access = &self.node.access;
+    fn state_of(&self, id: &ClientKey, state: ForeignState) -> Result<ImportedState, AskError> {
+        let (settings, access) = (self.node.tenants.settings(&id.tenant), &self.node.access);
         let (has_users, may_be_anonymous) = match state.port.and_then(|port| self.listener_at(port)).as_deref() {
             Some(listener) => (access.at(listener).names_clients(), access.at(listener).accepts_anonymous()),
             None => (access.has_users(), true),
         };
-        let user = state.user.filter(|_| has_users && !(state.is_user_doubtful && may_be_anonymous));
+        let owner_of = |user: Option<&str>| self.node.owners.owner(&id.tenant, user.and_then(UserName::new).as_ref());
+        let named = owner_of(state.user.as_deref().filter(|_| has_users));
+        // A client that has already returned as this user settles the doubt.
+        let is_doubtful = state.is_user_doubtful && self.node.inbox.owner(id).is_none_or(|owner| owner != named);
         let received = state.received.into_iter().map(NonZeroU16::new).collect::<Option<_>>();
         Ok(ImportedState {
             is_restored: false,
             has_empty_queue: false,
             is_paused: false,
             will_handling: WillHandling::Schedule,
-            owner: self.node.owners.owner(tenant, user.as_deref().and_then(UserName::new).as_ref()),
+            owner: if is_doubtful && may_be_anonymous { owner_of(None) } else { named },
             expiry_secs: state.expiry_seconds.min(settings.max_session_expiry_seconds),
             limits: settings.queue_limits(),
             detached_at: state.asleep_since_millis.map(WallMs),
