@@ -403,7 +403,7 @@ impl Access {
     /// determined the username, see [`Answer::Named`].
     async fn ask(&self, info: &ConnectInfo, first: usize) -> Decision {
         let mut why = None;
-        for (index, (_, provider)) in self.providers.iter().enumerate().skip(first) {
+        for (index, (name, provider)) in self.providers.iter().enumerate().skip(first) {
             match provider.login(info).await {
                 Answer::NotMine(reason) => why = why.or(reason),
                 Answer::Named(user) => {
@@ -414,6 +414,13 @@ impl Access {
                 Answer::Refuse(refusal) => return Decision::Refuse(refusal),
                 Answer::Accept(grant) if first > 0 && !is_for_named(&grant, info) => {
                     let why = "the credentials belong to a different user than the client's certificate";
+                    return Decision::Refuse(Refusal::Invalid(why));
+                }
+                // A certificate assigns no tenant, so this user would enter the default one.
+                Answer::Accept(Grant { user: Some(user), .. })
+                    if name == Certificate::NAME && self.tenant_of_login(&user).is_some() =>
+                {
+                    let why = "the certificate names a tenant's user, which requires `certificate: {password: true}`";
                     return Decision::Refuse(Refusal::Invalid(why));
                 }
                 Answer::Accept(grant) => return self.accept(grant, index),

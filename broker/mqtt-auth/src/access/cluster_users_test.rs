@@ -104,6 +104,17 @@ async fn a_name_in_the_cluster_and_in_a_file_belongs_to_the_cluster() {
     assert_eq!([logs_in("ann", "file").await, logs_in("bob", "b").await], [Ok(()), Err(Refusal::BadCredentials)]);
 }
 
+#[tokio::test]
+async fn a_certificate_does_not_let_the_user_of_a_tenant_into_the_default_one() {
+    let mut node = Node::new(None);
+    node.files.config.providers.insert(0, ProviderSpec { name: "certificate".into(), options: json!({}) });
+    let access = node.files.open();
+    node.set("acme/ann", "a", None);
+    let of = |name| ConnectInfo { certificate: certificate(name), ..connect(None, "", THERE) };
+    assert!(matches!(login(&access, &of("acme/ann")).await, Err(Refusal::Invalid(why)) if why.contains("tenant")));
+    assert_eq!(login(&access, &of("site/7")).await, accepted(Some("site/7")));
+}
+
 #[test]
 fn a_certificate_with_the_name_of_a_user_gets_no_will_past_the_rules_of_that_user() {
     let mut node = Node::new(None);
