@@ -4,6 +4,7 @@ use crate::provider::ProviderError;
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
 use std::fs::File;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -29,9 +30,11 @@ struct Seen {
     digest: String,
 }
 
-/// Properties by which a changed file is recognized: modification time, size and, on Unix, the inode number.
+/// Properties by which a changed file is recognized.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Stamp {
+    /// Seconds and nanoseconds of the last change of status. Unlike the modification time, `cp -p` can't preserve it.
+    changed: (i64, i64),
     modified: Option<SystemTime>,
     size: u64,
     inode: u64,
@@ -88,11 +91,8 @@ impl<T> WatchedFile<T> {
 impl Stamp {
     fn of(path: &Path) -> Option<Self> {
         let metadata = std::fs::metadata(path).ok()?;
-        #[cfg(unix)]
-        let inode = std::os::unix::fs::MetadataExt::ino(&metadata);
-        #[cfg(not(unix))]
-        let inode = 0;
-        Some(Self { modified: metadata.modified().ok(), size: metadata.len(), inode })
+        let (changed, modified) = ((metadata.ctime(), metadata.ctime_nsec()), metadata.modified().ok());
+        Some(Self { changed, modified, size: metadata.len(), inode: metadata.ino() })
     }
 }
 
@@ -107,6 +107,22 @@ mod tests {
     use super::*;
     use rustix::thread::{Uid, set_thread_uid};
     use std::os::unix::fs::PermissionsExt;
+
+    #[test]
+    fn a_file_that_keeps_its_size_and_modification_time_is_read_again() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let write = |text| {
+            std::fs::write(&file, text).unwrap();
+            file.as_file().set_modified(SystemTime::UNIX_EPOCH).unwrap();
+            file.as_file().metadata().map(|it| (it.ctime(), it.ctime_nsec())).unwrap()
+        };
+        let first = write("old");
+        let watched = WatchedFile::open(file.path(), |path| Ok((std::fs::read(path)?, String::new()))).unwrap();
+        // The clock of the file system advances in ticks.
+        while write("new") == first {}
+        watched.reload(false).unwrap();
+        assert_eq!(*watched.content(), b"new");
+    }
 
     #[test]
     fn a_file_that_could_not_be_opened_is_read_once_it_can() {
