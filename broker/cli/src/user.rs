@@ -230,7 +230,8 @@ fn add(node: &Node, new: &NewPassword, acl: Option<Value>) -> Result<(), CliErro
     output::line(format_args!("added {name:?} to the cluster{generated}"))?;
     if is_in_file(node, name) {
         output::warn(format_args!(
-            "the users file of this node has {name:?} too; from now on, only the password in the cluster is valid"
+            "a users file of this node has {name:?} too; the cluster's user overrides it, except where `providers` lists \
+             the file before clusterUsers or a listener omits clusterUsers. Remove the user from the file"
         ));
     }
     Ok(())
