@@ -16,6 +16,7 @@ mod maintenance;
 mod merge;
 mod names;
 mod operator;
+mod ownerless;
 mod pending;
 mod regions;
 mod removed_tokens;

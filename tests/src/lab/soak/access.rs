@@ -419,6 +419,9 @@ pub(super) fn grant_while_away(site: &mut Site<'_>) -> io::Result<()> {
     if site.step.is("by", "adoption") {
         return site.without_fault(adopt_while_away);
     }
+    if site.step.is("by", "return") {
+        return site.without_fault(super::ownerless::play);
+    }
     if site.step.is("by", "settings") {
         return site.without_fault(super::survivors::resume_with_stale_settings);
     }

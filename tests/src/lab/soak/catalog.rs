@@ -233,7 +233,12 @@ pub(super) static KINDS: &[Kind] = &[
             ("node", &["cut-off", "suspended"]),
         ],
     ),
-    action("grant-while-away", Access, access::grant_while_away, &[("by", &["rules", "adoption", "settings"])]),
+    action(
+        "grant-while-away",
+        Access,
+        access::grant_while_away,
+        &[("by", &["rules", "adoption", "return", "settings"])],
+    ),
     action(
         "revoke-while-cut-off",
         Access,
@@ -301,7 +306,12 @@ pub(super) static KINDS: &[Kind] = &[
     ),
     action("bridge-on-full-disks", Queues, bridge::reconnect_on_full_disks, &[]),
     action("bridge-over-quota", Queues, bridge::drain_over_quota, &[("mqtt", &["3.1.1", "5.0"])]),
-    action("switch-region", Regions, regions::switch, &[MAX_LAG, ("command", &["switch", "max-lag"]), HOW]),
+    action(
+        "switch-region",
+        Regions,
+        regions::switch,
+        &[("during", &["nothing", "split"]), MAX_LAG, ("command", &["switch", "max-lag"]), HOW],
+    ),
     action(
         "promote-region",
         Regions,

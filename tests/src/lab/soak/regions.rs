@@ -37,6 +37,9 @@ fn add_standby(site: &mut Site<'_>) -> io::Result<Option<Vec<usize>>> {
 /// Switches to another region, and gives up the old one.
 pub(super) fn switch(site: &mut Site<'_>) -> io::Result<()> {
     let Some(old) = add_standby(site)? else { return Ok(()) };
+    if site.step.is("during", "split") {
+        site.without_fault(begin_split)?;
+    }
     site.load.fault();
     site.carry_out_as("switch", &["region", "switch", site.region], &[])?;
     site.carry_out_as("max-lag", &["region", "max-lag", "off"], &[])?;
