@@ -38,7 +38,7 @@ fn add_standby(site: &mut Site<'_>) -> io::Result<Option<Vec<usize>>> {
 pub(super) fn switch(site: &mut Site<'_>) -> io::Result<()> {
     let Some(old) = add_standby(site)? else { return Ok(()) };
     if site.step.is("during", "split") {
-        site.without_fault(begin_split)?;
+        site.without_fault(|site| switch_during_split(site, &old))?;
     }
     site.load.fault();
     site.carry_out_as("switch", &["region", "switch", site.region], &[])?;
@@ -47,6 +47,17 @@ pub(super) fn switch(site: &mut Site<'_>) -> io::Result<()> {
     // The old nodes have sent their clients away, at the latest when they stopped.
     site.load.defer_wills();
     Ok(())
+}
+
+/// Requires that a switch also waits for the ranges to which the sessions are moving.
+fn switch_during_split(site: &mut Site<'_>, old: &[usize]) -> io::Result<()> {
+    begin_split(site)?;
+    site.load.fault();
+    site.insist(&["region", "switch", site.region])?;
+    match old.iter().find(|node| site.cluster.leads(**node, "inbox")) {
+        Some(node) => Err(io::Error::other(format!("the switch is done, but host {} still leads sessions", node + 1))),
+        None => Ok(()),
+    }
 }
 
 /// Loses the active region or the link to it, and promotes the standby. The old nodes may return as a standby.
