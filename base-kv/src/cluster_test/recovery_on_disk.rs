@@ -78,6 +78,7 @@ async fn a_node_proposes_nothing_until_all_nodes_can_read_its_commands() {
     host.log_format().allow(OLDEST_LOG_FORMAT).await.unwrap();
     soon(waits).await.unwrap();
     assert_eq!(soon(range.mutate(command(1))).await, Ok(command(1)));
+    host.shutdown().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -96,6 +97,7 @@ async fn after_the_switch_a_leader_accepts_older_proposals_only_from_upgraded_no
         let reply = sender.call(NodeId(1), Lane::Data, Service::RANGE, proposal.clone(), SOON).await;
         assert_eq!(reply.is_ok(), is_answered, "{reply:?}");
     }
+    host.shutdown().await.unwrap();
 }
 
 async fn recover(host: &Host) -> RangeId {
