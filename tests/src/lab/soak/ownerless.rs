@@ -40,10 +40,10 @@ pub(super) fn play(site: &mut Site<'_>) -> io::Result<()> {
     add_user(site, &user)?;
     for id in ids {
         let (name, client) = (user.clone(), id.clone());
-        let mut client = site.retry(move |mqtt, _| connect(mqtt, &name, &client))?;
-        if let Err(error) = site.beside_clients(2 * TIMEOUT, move || client.message())? {
-            site.load.report(Breach::Lost, format!("the session {id} has not queued a message for its user: {error}"));
-        }
+        let mut session = site.retry(move |mqtt, _| connect(mqtt, &name, &client))?;
+        site.require(Breach::Lost, TIMEOUT, |_| {
+            Ok(session.drain()?.is_empty().then(|| format!("the session {id} has not queued a message for its user")))
+        })?;
     }
     site.insist(&["acl", "clear"])
 }
