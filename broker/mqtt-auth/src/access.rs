@@ -403,7 +403,7 @@ impl Access {
     /// determined the username, see [`Answer::Named`].
     async fn ask(&self, info: &ConnectInfo, first: usize) -> Decision {
         let mut why = None;
-        for (index, (name, provider)) in self.providers.iter().enumerate().skip(first) {
+        for (index, (_, provider)) in self.providers.iter().enumerate().skip(first) {
             match provider.login(info).await {
                 Answer::NotMine(reason) => why = why.or(reason),
                 Answer::Named(user) => {
@@ -414,13 +414,6 @@ impl Access {
                 Answer::Refuse(refusal) => return Decision::Refuse(refusal),
                 Answer::Accept(grant) if first > 0 && !is_for_named(&grant, info) => {
                     let why = "the credentials belong to a different user than the client's certificate";
-                    return Decision::Refuse(Refusal::Invalid(why));
-                }
-                // A certificate assigns no tenant, so this user would enter the default one.
-                Answer::Accept(Grant { user: Some(user), .. })
-                    if name == Certificate::NAME && self.tenant_of_login(&user).is_some() =>
-                {
-                    let why = "the certificate names a tenant's user, which requires `certificate: {password: true}`";
                     return Decision::Refuse(Refusal::Invalid(why));
                 }
                 Answer::Accept(grant) => return self.accept(grant, index),
@@ -466,12 +459,25 @@ impl Access {
             acceptance.password = user.as_ref().and_then(|user| user.password_digest());
             acceptance.user = user;
         }
+        // A certificate assigns no tenant, so a tenant's user would enter the default one.
+        if self.providers.get(provider).is_some_and(|(name, _)| name == Certificate::NAME)
+            && let Some((tenant, name)) = grant.user.as_deref().and_then(ClusterUsers::split_login)
+        {
+            let Ok(namesake) = self.cluster_users.connect(&tenant, name) else {
+                return Decision::Refuse(Refusal::Unavailable);
+            };
+            acceptance.namesake = namesake;
+            if acceptance.has_namesake() {
+                let why = "the certificate names a tenant's user, which requires `certificate: {password: true}`";
+                return Decision::Refuse(Refusal::Invalid(why));
+            }
+        }
         Decision::Accept(Box::new(grant), acceptance)
     }
 
     fn acceptance(&self, provider: Option<usize>, rights: Rights) -> Acceptance {
         let listener = self.listener.as_ref().map(|listener| listener.index);
-        Acceptance { listener, provider, rights, user: None, password: None }
+        Acceptance { listener, provider, rights, user: None, password: None, namesake: None }
     }
 
     fn guess<'a>(&self, info: &'a ConnectInfo, first: usize) -> Option<Guess<'a>> {
@@ -555,6 +561,9 @@ impl Access {
     /// cluster has its user by now. For a client of which only the stored session is known, all providers are asked:
     /// the same name from two providers is the same user.
     fn standing(&self, client: &Principal) -> Standing {
+        if client.accepted.as_ref().is_some_and(Acceptance::has_namesake) {
+            return Standing::Unknown;
+        }
         if let Some(Acceptance { user: Some(user), .. }) = &client.accepted
             && let Some(standing) = user.standing()
         {

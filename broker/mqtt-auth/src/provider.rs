@@ -238,6 +238,15 @@ pub struct Acceptance {
     pub(crate) user: Option<Arc<ConnectedUser>>,
     /// Digest of the password that the user of the cluster had at the login.
     pub(crate) password: Option<u64>,
+    /// Tenant's user whose login would be the name in the client's certificate, such as `acme/ann`.
+    pub(crate) namesake: Option<Arc<ConnectedUser>>,
+}
+
+impl Acceptance {
+    /// Returns whether the name in the client's certificate is, or has become, the login of a tenant's user.
+    pub(crate) fn has_namesake(&self) -> bool {
+        self.namesake.as_ref().is_some_and(|user| user.standing().is_some())
+    }
 }
 
 impl Principal {

@@ -112,7 +112,13 @@ async fn a_certificate_does_not_let_the_user_of_a_tenant_into_the_default_one() 
     node.set("acme/ann", "a", None);
     let of = |name| ConnectInfo { certificate: certificate(name), ..connect(None, "", THERE) };
     assert!(matches!(login(&access, &of("acme/ann")).await, Err(Refusal::Invalid(why)) if why.contains("tenant")));
-    assert_eq!(login(&access, &of("site/7")).await, accepted(Some("site/7")));
+    let Decision::Accept(grant, accepted) = access.login(&of("acme/bob")).await else { panic!("bob is refused") };
+    let bob = Principal { user: grant.user, accepted: Some(accepted), ..principal(None, "c") };
+    assert!(access.permissions(&bob).may_connect());
+    assert!(node.set("acme/bob", "b", None) && !access.permissions(&bob).may_connect());
+
+    *node.source.0.lock() = None;
+    assert_eq!(login(&access, &of("acme/ann")).await, Err(Refusal::Unavailable));
 }
 
 #[test]
