@@ -7,6 +7,7 @@ pub mod load;
 pub mod released;
 pub mod wire;
 
+mod backups;
 mod client;
 mod daemon;
 mod disk;
@@ -26,6 +27,7 @@ mod usage;
 mod wait;
 mod watchers;
 
+pub use backups::wills_in;
 pub use client::{Client, Message};
 pub use daemon::{Daemon, free_port, loopback, raise_file_limit};
 pub use disk::Disk;

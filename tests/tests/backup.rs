@@ -4,7 +4,7 @@ use backup_file::{Block, Reader, Record, SettingKind, records};
 use hermod_tests::lab::{Cluster, ClusterSetup, Net};
 use hermod_tests::released::{self, KINDS};
 use hermod_tests::wire::{self, AckKind, Connect, Incoming, Level};
-use hermod_tests::{Client, Message, Node, NodeSetup, free_port, wait_until};
+use hermod_tests::{Client, Message, Node, NodeSetup, free_port, wait_until, wills_in};
 use mqtt_auth::{HashCost, hash_password};
 use rustix::process::Signal;
 use serde_json::json;
@@ -439,16 +439,7 @@ fn the_will_of_a_connected_client_is_not_restored() -> io::Result<()> {
     run(&new, &["restore", &file])?;
     // Restored wills wait for ten minutes.
     run(&new, &["backup", "create", &check])?;
-    let (mut reader, mut wills) = (Reader::open(check.as_ref()).unwrap(), Vec::new());
-    while let Some(block) = reader.read().unwrap() {
-        let Block::Records(block) = block else { continue };
-        wills.extend(records(block).filter_map(|record| match record.unwrap() {
-            Record::Will { will, .. } => Some(will.will.message.payload.clone()),
-            Record::Session(part) => Some(part.state?.will?.will.message.payload.clone()),
-            _ => None,
-        }));
-    }
-    assert_eq!(wills, ["gone"]);
+    assert_eq!(wills_in(check)?, ["gone"]);
     Ok(())
 }
 

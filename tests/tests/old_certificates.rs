@@ -1,7 +1,9 @@
 //! Tests of certificates that Mosquitto accepts and rustls alone does not. `openssl` creates them.
 
 use hermod_tests::wire::{Connect, Level};
-use hermod_tests::{Client, Daemon, Node, NodeSetup, Program, Tool, free_port, hermod, lacks, loopback, wait_until};
+use hermod_tests::{
+    Client, Daemon, Node, NodeSetup, Program, Tool, free_port, hermod, lacks, loopback, wait_until, wills_in,
+};
 use std::net::TcpStream;
 use std::process::Command;
 use std::time::Duration;
@@ -255,6 +257,8 @@ fn a_waiting_will_is_dropped_if_its_certificate_is_revoked_or_its_authority_is_r
     sign("ca", "-revoke stolen.pem")?;
     fs::write(&crl, sign("ca", "-gencrl -crldays 1")?)?;
     node.restart()?;
+    assert!(node.run(&["backup", "create", &pki.path("backup")])?.0);
+    assert_eq!(wills_in(pki.path("backup"))?, ["good"]);
     assert_eq!([orphan, is_published(&node, "stolen")?, is_published(&node, "good")?], [false, false, true]);
     assert!(!is_published(&node, "forgotten")?, "the restarted node has forgotten the removed CA");
     Ok(())

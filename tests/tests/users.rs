@@ -2,7 +2,7 @@
 
 use hermod_tests::lab::{Cluster, ClusterSetup, Net};
 use hermod_tests::wire::{Connect, Level, Will};
-use hermod_tests::{Client, Daemon, Node, NodeSetup, Tool, accepts_clients, hermod, http, wait_until};
+use hermod_tests::{Client, Daemon, Node, NodeSetup, Tool, accepts_clients, hermod, http, wait_until, wills_in};
 use serde_json::{Value, json};
 use std::fs;
 use std::io;
@@ -425,14 +425,17 @@ fn a_merged_user_who_is_refused_a_session_does_not_disconnect_its_owner() -> io:
 fn a_waiting_will_outlasts_a_new_password_and_a_restore_but_not_its_user() -> io::Result<()> {
     let (node, restored) = (node_with_users()?, node_with_users()?);
     add_to(&node, "default", "boss")?;
-    for name in ["removed", "changed"] {
+    for name in ["removed", "removed-before-backup", "changed"] {
         add_to(&node, "default", name)?;
         let will = Some(Will { topic: "wills", payload: name, delay: 3600 });
         drop(Client::connect(node.mqtt(), &Connect { will, session_expiry: 3600, ..device(name, name) })?);
     }
     run(&node, &["user", "passwd", "--generate"], &["changed"])?;
+    run(&node, &["user", "remove"], &["removed-before-backup"])?;
+    add_to(&node, "default", "removed-before-backup")?;
     let file = node.scratch().join("backup").display().to_string();
     run(&node, &["backup", "create"], &[&file])?;
+    assert_eq!(wills_in(&file)?, ["changed", "removed"]);
     run(&restored, &["restore"], &[&file])?;
     run(&node, &["user", "remove"], &["removed"])?;
     add_to(&node, "default", "removed")?;

@@ -42,7 +42,7 @@ use base_kv::Host;
 use base_kv_api::{KvError, RangeId, Visit};
 use base_types::Message;
 use bytes::Bytes;
-use convert::record;
+use convert::{record, without_will_if};
 use elsewhere::{Elsewhere, Exports};
 use futures_util::future::{join, join_all};
 use hermod_data_path::delivery::node::Node;
@@ -424,7 +424,10 @@ impl Source {
             if result.is_ok() { Visit::More } else { Visit::Enough }
         };
         retained.each(&mut |tenant, message: Message| add(&Record::Retained { tenant, message: Box::new(message) }))?;
-        let mut add_session = |mut part: Record| {
+        let mut add_session = |part: Record| {
+            // Restored users get new incarnations, so a restore can't tell which wills a removal has cancelled.
+            let part = without_will_if(part, |client, will| self.node.is_user_removed(client, will));
+            let Some(mut part) = part else { return Visit::More };
             if !sieve.passes(&mut part) {
                 return Visit::More;
             }
@@ -433,7 +436,7 @@ impl Source {
                 _ => add(&part),
             }
         };
-        sessions.each(self.with_streams, &mut |part| add_session(record(part)))?;
+        sessions.each(self.with_streams, &mut |part| record(part, &self.node).map_or(Visit::More, &mut add_session))?;
         elsewhere.each(&self.runtime, &mut add_session)?;
         late.finish().iter().for_each(|missing| _ = add(missing));
         result.map_err(failed)?;

@@ -105,6 +105,9 @@ impl Node {
 
     /// Returns whether a client may publish its will now. Its permissions may have changed since its CONNECT.
     pub(crate) fn may_publish_will(&self, client: &ClientKey, will: &PendingWill) -> bool {
+        if self.is_certificate_revoked(will) {
+            return false;
+        }
         let PendingWill { message: will, owner, sender, .. } = will;
         let allows = |name: &Principal| self.access.allows_will_without_rules(name, will);
         let is_allowed = match WillRights::of(will) {
@@ -118,7 +121,20 @@ impl Node {
             }
         };
         let ban = self.bans.find(&client.tenant, "", &[&sender.username], sender.address, self.calendar.wall());
-        is_allowed && ban.is_none() && !is_chain_revoked(&self.tls, &sender.certificates)
+        is_allowed && ban.is_none()
+    }
+
+    /// Returns whether a will is cancelled because its client's certificate was revoked, or has lost its CA.
+    pub fn is_certificate_revoked(&self, will: &PendingWill) -> bool {
+        is_chain_revoked(&self.tls, &will.sender.certificates)
+    }
+
+    /// Returns whether a will is cancelled because its user was removed. Returns false if the users can't be read.
+    pub fn is_user_removed(&self, client: &ClientKey, will: &PendingWill) -> bool {
+        let Some(WillRights { rules: WillRules::ClusterUser(user), .. }) = WillRights::of(&will.message) else {
+            return false;
+        };
+        self.principals(client, &will.owner).iter().all(|it| self.access.has_cluster_user(it, user) == Ok(false))
     }
 
     /// Returns the client under the name with which it has set its will, or under several if the will doesn't tell.
@@ -126,7 +142,7 @@ impl Node {
     fn will_authors(&self, client: &ClientKey, owner: &ByteString, rules: WillRules, tag: u32) -> Vec<Principal> {
         let mut names = self.principals(client, owner);
         if let WillRules::ClusterUser(incarnation) = rules {
-            names.retain(|it| self.access.has_cluster_user(it, incarnation));
+            names.retain(|it| self.access.has_cluster_user(it, incarnation) == Ok(true));
         } else if names.iter().any(|it| name_tag(it) == tag) {
             // A node without users counts every client as anonymous too.
             names.retain(|it| it.user.is_none() || name_tag(it) == tag);

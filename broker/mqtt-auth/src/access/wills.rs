@@ -4,7 +4,7 @@
 use super::Access;
 use super::cluster_rules::SharedRules;
 use crate::certificate::Certificate;
-use crate::{Permissions, Principal, Provider, ProviderKind, Rights, Standing};
+use crate::{Permissions, Principal, Provider, ProviderKind, Rights, Standing, UsersUnavailable};
 use base_types::Message;
 use std::sync::Arc;
 
@@ -141,10 +141,12 @@ impl Access {
     }
 
     /// Returns whether a client's name still belongs to the user of the cluster with this incarnation.
-    #[must_use]
-    pub fn has_cluster_user(&self, client: &Principal, incarnation: u32) -> bool {
-        let now = client.user.as_ref().and_then(|user| self.cluster_users.incarnation(&client.tenant, user));
-        now.map(low_bits) == Some(incarnation)
+    ///
+    /// # Errors
+    /// Fails if the users can't be read.
+    pub fn has_cluster_user(&self, client: &Principal, incarnation: u32) -> Result<bool, UsersUnavailable> {
+        let Some(user) = &client.user else { return Ok(false) };
+        Ok(self.cluster_users.incarnation(&client.tenant, user)?.map(low_bits) == Some(incarnation))
     }
 
     /// Like [`Self::candidates`], but the will's own listener counts even if it no longer accepts such clients.

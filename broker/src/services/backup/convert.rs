@@ -1,17 +1,39 @@
 //! Converts parts of the sessions between their store and the file of a backup.
 
 use backup_file::{Record, SessionPart, SessionState, StoredWill};
+use base_types::ClientKey;
+use hermod_data_path::delivery::node::Node;
+use inbox_api::PendingWill;
 use inbox_store::{DueWill, Exported, ImportedSession, ImportedState, WillHandling};
 
-/// Converts a part of the sessions into a record of a backup.
-pub(super) fn record(part: Exported) -> Record {
-    match part {
+/// Converts a part of the sessions into a record of a backup. A record has no certificates, so a will that a revocation
+/// has cancelled is left out here.
+pub(super) fn record(part: Exported, node: &Node) -> Option<Record> {
+    let record = match part {
         Exported::Session(session) => Record::Session(Box::new(session_part(session))),
         Exported::Stream(piece) => Record::Stream(Box::new(piece)),
         Exported::Will { inbox, number, connection, will } => {
             Record::Will { client: inbox, number, connection, will: Box::new(stored(will)) }
         }
+    };
+    without_will_if(record, |_, will| node.is_certificate_revoked(will))
+}
+
+/// Removes the will from a record if it `is_cancelled`. Returns `None` if the record has nothing else.
+pub(super) fn without_will_if(
+    mut record: Record,
+    is_cancelled: impl Fn(&ClientKey, &PendingWill) -> bool,
+) -> Option<Record> {
+    match &mut record {
+        Record::Will { client, will, .. } if is_cancelled(client, &will.will) => return None,
+        Record::Session(part) => {
+            if let Some(state) = &mut part.state {
+                state.will.take_if(|it| is_cancelled(&part.client, &it.will));
+            }
+        }
+        Record::Will { .. } | Record::Stream(_) | Record::Retained { .. } | Record::Setting { .. } => {}
     }
+    Some(record)
 }
 
 fn stored(DueWill { will, due }: DueWill) -> StoredWill {

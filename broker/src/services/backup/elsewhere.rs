@@ -90,7 +90,9 @@ impl Backups {
                     if sent.is_ok() { Visit::More } else { Visit::Enough }
                 };
                 sessions.each(with_streams, &mut |part| {
-                    record(part).encode_to(&mut block);
+                    if let Some(record) = record(part, &node) {
+                        record.encode_to(&mut block);
+                    }
                     if block.len() < BLOCK { Visit::More } else { send(&mut block) }
                 })?;
                 if !block.is_empty() {
