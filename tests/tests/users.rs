@@ -422,6 +422,43 @@ fn a_merged_user_who_is_refused_a_session_does_not_disconnect_its_owner() -> io:
 }
 
 #[test]
+fn a_restore_merges_the_sessions_that_a_returned_client_may_take_over() -> io::Result<()> {
+    let start = |settings: &[&str]| {
+        let arguments = [&[IN_USE], settings].concat().into_iter().map(str::to_owned).collect();
+        let node = Node::start(NodeSetup { arguments, ..NodeSetup::default() })?;
+        ["a", "b", "c"].into_iter().try_for_each(|name| add_to(&node, "default", name)).map(|()| node)
+    };
+    let (old, new) = (start(&["-DallowAnonymous=true"])?, start(&["-Dauth.renamedUsers=a=c,b=c"])?);
+    // Each client ID with its user in the backup and in the cluster, and whether the two sessions merge.
+    let cases = [
+        ("anonymous", None, "c", true),
+        ("merged", Some("a"), "c", true),
+        ("other", Some("a"), "b", false),
+        ("former", Some("c"), "a", false),
+    ];
+    for (id, before, after, _) in cases {
+        let before = Connect { login: before.map(|name| (name, "secret")), ..Connect::persistent(Level::V5, id) };
+        for (node, connect) in [(&old, before), (&new, device(after, id))] {
+            let mut client = Client::connect(node.mqtt(), &connect)?;
+            client.subscribe("orders", 1)?;
+            client.disconnect()?;
+        }
+    }
+    Client::connect(old.mqtt(), &named("a", "secret"))?.publish("orders", "old", 1, false)?;
+    let file = old.scratch().join("backup").display().to_string();
+    run(&old, &["backup", "create"], &[&file])?;
+    let report = run(&new, &["restore", "--only", "sessions"], &[&file])?;
+    Client::connect(new.mqtt(), &named("a", "secret"))?.publish("orders", "new", 1, false)?;
+
+    for (id, _, after, merges) in cases {
+        assert_eq!(report.contains(&format!("skipped the session {id:?}")), !merges, "{report}");
+        let first = Client::connect(new.mqtt(), &device(after, id))?.message()?;
+        assert_eq!(first.payload, if merges { "old" } else { "new" }, "{id}");
+    }
+    Ok(())
+}
+
+#[test]
 fn a_waiting_will_outlasts_a_new_password_and_a_restore_but_not_its_user() -> io::Result<()> {
     let (node, restored) = (node_with_users()?, node_with_users()?);
     add_to(&node, "default", "boss")?;

@@ -248,6 +248,7 @@ impl Nodes {
         let with_wills = parts.iter().filter_map(|part| Some(part.will()?.0.clone())).collect();
         let connected = self.services.backups.connected(with_wills).await;
         for part in &mut parts {
+            part.map_owner(|client, owner| self.node.owner_for_import(client, owner));
             if part.will().is_some_and(|(client, owner)| connected.has(client, owner)) {
                 part.handle_will(WillHandling::Discard);
             } else if pass == ArchivePass::Sessions {

@@ -193,13 +193,14 @@ impl Nodes {
         let named = owner_of(state.user.as_deref().filter(|_| has_users));
         // A client that has already returned as this user settles the doubt.
         let is_doubtful = state.is_user_doubtful && self.node.inbox.owner(id).is_none_or(|owner| owner != named);
+        let owner = if is_doubtful && may_be_anonymous { owner_of(None) } else { named };
         let received = state.received.into_iter().map(NonZeroU16::new).collect::<Option<_>>();
         Ok(ImportedState {
             is_restored: false,
             has_empty_queue: false,
             is_paused: false,
             will_handling: WillHandling::Schedule,
-            owner: if is_doubtful && may_be_anonymous { owner_of(None) } else { named },
+            owner: self.node.owner_for_import(id, &owner),
             expiry_secs: state.expiry_seconds.min(settings.max_session_expiry_seconds),
             limits: settings.queue_limits(),
             detached_at: state.asleep_since_millis.map(WallMs),

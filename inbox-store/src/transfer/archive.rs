@@ -7,6 +7,7 @@ use crate::schema::spreading::{self, Spreading, Stage};
 use crate::transfer::adoption::{self, Part, WillHandling, read_within};
 use base_kv_api::{KvError, KvRead, RangeId, Visit};
 use base_types::{ClientKey, Message};
+use bytestring::ByteString;
 use std::sync::Arc;
 
 /// Part of an archived session, or an archived will.
@@ -38,6 +39,13 @@ impl ArchivedPart {
             Part::Inbox(inbox) => Some(&mut inbox.will.as_mut()?.will.message),
             Part::Will { will, .. } => Some(&mut will.will.message),
             Part::Subscriptions(_) | Part::Entries(_) | Part::ArchivedEntries(_) => None,
+        }
+    }
+
+    /// Replaces the owner of the session, if this is its first part. `new` gets the client and the archived owner.
+    pub fn map_owner(&mut self, new: impl FnOnce(&ClientKey, &ByteString) -> ByteString) {
+        if let Part::Inbox(inbox) = &mut self.part {
+            inbox.owner = new(&self.client, &inbox.owner);
         }
     }
 

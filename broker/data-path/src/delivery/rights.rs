@@ -5,7 +5,7 @@ use crate::delivery::will_rights::{WillRights, name_tag};
 use base_types::{ClientId, ClientKey, Message, TenantId, TopicName, WallMs};
 use bytes::Bytes;
 use bytestring::ByteString;
-use inbox_api::{Ownership, PendingWill, SessionRules};
+use inbox_api::{Adopts, Ownership, PendingWill, SessionRules};
 use mqtt_auth::{Permissions, Principal, UserName, WillRules, without_jwt};
 use mqtt_transport::{Peer, is_chain_revoked};
 use parking_lot::RwLock;
@@ -249,6 +249,21 @@ impl Node {
     pub(crate) fn is_owner(&self, client: &Principal, owner: &str) -> bool {
         let is_gone = |name: &str| self.access.tenant_lacks_user(&client.tenant, name);
         client.user.as_ref().is_some_and(|user| self.owners.owns(&client.tenant, user, owner, is_gone))
+    }
+
+    /// Returns the owner under which to import a session of `owner`. That is the owner of the client's session in this
+    /// cluster, if every client that can resume that session could have resumed the imported one too.
+    pub fn owner_for_import(&self, id: &ClientKey, owner: &ByteString) -> ByteString {
+        let takes_over =
+            |current: &ByteString| match self.owners.adopts(current, self.access.may_adopt_anonymous_everywhere()) {
+                Adopts::Anybodys => true,
+                Adopts::Anonymous if owner.is_empty() => true,
+                Adopts::Anonymous | Adopts::Nobodys => {
+                    let names = self.principals(id, current);
+                    !names.is_empty() && names.iter().all(|it| self.is_owner(it, owner))
+                }
+            };
+        self.inbox.owner(id).filter(takes_over).unwrap_or_else(|| owner.clone())
     }
 
     /// Returns whether two different [owners](crate::tenants::owners::Owners::owner) are names of one renamed user.

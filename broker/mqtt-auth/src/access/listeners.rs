@@ -220,7 +220,16 @@ impl Access {
     /// clients without a user name use another listener, because the sessions may be theirs.
     #[must_use]
     pub fn may_adopt_anonymous(&self, user: &Principal) -> bool {
-        let own = self.of(user);
+        self.adopts_anonymous(self.of(user))
+    }
+
+    /// Like [`Self::may_adopt_anonymous`], for a user whose listener is unknown.
+    #[must_use]
+    pub fn may_adopt_anonymous_everywhere(&self) -> bool {
+        self.candidates(ListenerTag::UNKNOWN, |it| it.names_clients()).iter().all(|own| self.adopts_anonymous(own))
+    }
+
+    fn adopts_anonymous(&self, own: &Self) -> bool {
         let mut others = self.everywhere().filter(|other| !std::ptr::eq(*other, own));
         own.anonymous == Anonymous::Always || others.all(|other| other.anonymous == Anonymous::Never)
     }

@@ -394,6 +394,7 @@ impl Backups {
         for session in &mut sessions {
             let is_known = self.node.inbox.incarnation(&session.inbox).is_some();
             let Some(state) = &mut session.state else { continue };
+            state.owner = self.node.owner_for_import(&session.inbox, &state.owner);
             if self.node.inbox.owner(&session.inbox).is_some_and(|owner| owner != state.owner) {
                 added.skipped_sessions += 1;
                 added.warnings.push(format!(
