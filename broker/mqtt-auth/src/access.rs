@@ -58,6 +58,12 @@ pub enum Anonymous {
     Always,
 }
 
+impl Anonymous {
+    fn admits(self, is_local: bool) -> bool {
+        self == Self::Always || self == Self::OnlyLocal && is_local
+    }
+}
+
 /// Settings of [`Access`].
 #[derive(Clone, Debug, Default)]
 pub struct AccessConfig {
@@ -416,7 +422,7 @@ impl Access {
                     let why = "the credentials belong to a different user than the client's certificate";
                     return Decision::Refuse(Refusal::Invalid(why));
                 }
-                Answer::Accept(grant) => return self.accept(grant, index),
+                Answer::Accept(grant) => return self.accept(grant, index, info),
             }
         }
         let has_name = !self.providers.is_empty() && info.username.is_some();
@@ -427,13 +433,13 @@ impl Access {
             (_, Anonymous::Never) => Refusal::AnonymousNotAllowed,
             (_, Anonymous::OnlyLocal) if !info.is_local => Refusal::NotLocal,
             (_, Anonymous::OnlyLocal | Anonymous::Always) => {
-                return Decision::Accept(Box::default(), self.acceptance(None, Rights::Node));
+                return Decision::Accept(Box::default(), self.acceptance(None, Rights::Node, info));
             }
         };
         Decision::Refuse(refusal)
     }
 
-    fn accept(&self, mut grant: Grant, provider: usize) -> Decision {
+    fn accept(&self, mut grant: Grant, provider: usize, info: &ConnectInfo) -> Decision {
         if self.user_is_client_id
             && let Some(user) = &grant.user
         {
@@ -442,7 +448,7 @@ impl Access {
                 Err(_) => return Decision::Refuse(Refusal::Invalid("the user name can't be a client id")),
             }
         }
-        let mut acceptance = self.acceptance(Some(provider), grant.rights.clone());
+        let mut acceptance = self.acceptance(Some(provider), grant.rights.clone(), info);
         // A user who is added to the cluster later overrides the entry in a file.
         let has_accounts =
             |name: &str| [ClusterAccounts::NAME, UsersFile::NAME, DynamicSecurityFile::NAME].contains(&name);
@@ -475,9 +481,9 @@ impl Access {
         Decision::Accept(Box::new(grant), acceptance)
     }
 
-    fn acceptance(&self, provider: Option<usize>, rights: Rights) -> Acceptance {
+    fn acceptance(&self, provider: Option<usize>, rights: Rights, info: &ConnectInfo) -> Acceptance {
         let listener = self.listener.as_ref().map(|listener| listener.index);
-        Acceptance { listener, provider, rights, user: None, password: None, namesake: None }
+        Acceptance { listener, provider, rights, is_local: info.is_local, ..Acceptance::default() }
     }
 
     fn guess<'a>(&self, info: &'a ConnectInfo, first: usize) -> Option<Guess<'a>> {

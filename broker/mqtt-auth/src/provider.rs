@@ -234,6 +234,8 @@ pub struct Acceptance {
     /// Index of the provider in the list; `None` for a client without a user name, which no provider had to accept.
     pub(crate) provider: Option<usize>,
     pub(crate) rights: Rights,
+    /// See [`ConnectInfo::is_local`].
+    pub(crate) is_local: bool,
     /// Current rights of a user of the cluster, which replace `rights`.
     pub(crate) user: Option<Arc<ConnectedUser>>,
     /// Digest of the password that the user of the cluster had at the login.

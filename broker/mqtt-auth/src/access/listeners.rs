@@ -216,22 +216,19 @@ impl Access {
         Some(self.shared_rules()?.permissions(&rights, client, generation))
     }
 
-    /// Returns whether a connected user may take over sessions that were created without a user name. It may not if
-    /// clients without a user name use another listener, because the sessions may be theirs.
+    /// Returns whether a connected user may take over sessions that were created without a user name. While anonymous
+    /// clients may connect, the sessions may be theirs, so only a client that could have connected anonymously may.
     #[must_use]
     pub fn may_adopt_anonymous(&self, user: &Principal) -> bool {
-        self.adopts_anonymous(self.of(user))
+        let is_local = user.accepted.as_ref().is_some_and(|accepted| accepted.is_local);
+        self.of(user).anonymous.admits(is_local) || !self.accepts_anonymous_anywhere()
     }
 
-    /// Like [`Self::may_adopt_anonymous`], for a user whose listener is unknown.
+    /// Like [`Self::may_adopt_anonymous`], for a user whose listener and address are unknown.
     #[must_use]
     pub fn may_adopt_anonymous_everywhere(&self) -> bool {
-        self.candidates(ListenerTag::UNKNOWN, |it| it.names_clients()).iter().all(|own| self.adopts_anonymous(own))
-    }
-
-    fn adopts_anonymous(&self, own: &Self) -> bool {
-        let mut others = self.everywhere().filter(|other| !std::ptr::eq(*other, own));
-        own.anonymous == Anonymous::Always || others.all(|other| other.anonymous == Anonymous::Never)
+        let listeners = self.candidates(ListenerTag::UNKNOWN, |it| it.names_clients());
+        listeners.iter().all(|it| it.anonymous.admits(false)) || !self.accepts_anonymous_anywhere()
     }
 
     /// Returns the text that stands for a user in the fingerprints of wrong passwords. A password that is wrong for the

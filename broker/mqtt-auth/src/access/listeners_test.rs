@@ -94,6 +94,18 @@ async fn sessions_without_a_user_stay_with_the_listener_that_accepts_such_client
     assert!(alone.may_adopt_anonymous(&ann));
 }
 
+#[tokio::test]
+async fn only_a_local_user_takes_over_the_sessions_of_local_anonymous_clients() {
+    let mut files = Files::new(&[("ann", "a")], None);
+    files.config.anonymous = Anonymous::OnlyLocal;
+    let access = files.open();
+    for (peer, may_adopt) in [(HERE, true), (THERE, false)] {
+        let ann = enter(&access, "tcpListener", &connect(Some("ann"), "a", peer)).await.unwrap();
+        assert_eq!(access.may_adopt_anonymous(&ann), may_adopt);
+    }
+    assert!(!access.may_adopt_anonymous_everywhere());
+}
+
 #[test]
 fn a_stored_session_has_the_rights_of_the_listeners_where_its_client_can_log_in() {
     let (node, lan) = (Files::new(&[("ann", "a")], Some(READS)), Files::new(&[("bob", "b")], Some(WRITES)));
