@@ -1,7 +1,7 @@
 //! Access rules in a token, in the two forms of EMQX.
 
 use crate::RuleText;
-use crate::pattern::Pattern;
+use crate::pattern::{Pattern, substitute};
 use crate::permissions::{Compiled, Entry, FilterEntry, Filters, Kinds};
 use crate::rule::readings;
 use base_types::{QoS, TopicFilter};
@@ -89,7 +89,10 @@ impl TokenRules {
         });
         for (rule, number, Entry { allow, pattern, .. }) in entries {
             let exact = match &pattern {
-                Pattern::Filter(filter) if rule.is_exact => Some(filter.clone()),
+                // A widened pattern stands for many filters.
+                Pattern::Filter(filter) if rule.is_exact && substitute(&rule.topic, client, user).is_ok() => {
+                    Some(filter.clone())
+                }
                 _ => None,
             };
             if rule.subscribe {
@@ -245,6 +248,14 @@ mod tests {
         {
             assert_eq!(subscribes(&rights, filter), want, "{filter}");
         }
+    }
+
+    #[test]
+    fn an_exact_deny_rule_applies_to_a_client_id_with_a_slash() {
+        let rules = TokenRules::parse(&json!([{"permission": "deny", "topic": "eq cfg/${clientid}"}])).unwrap();
+        let rights = Permissions::ruled(1, true, rules.compile("site/d1", None).or_else(Compiled::everything()));
+        assert!(!publishes(&rights, "cfg/site/d1", false) && !subscribes(&rights, "cfg/site/d1"));
+        assert!(publishes(&rights, "other", false));
     }
 
     #[test]
