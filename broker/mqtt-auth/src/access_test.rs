@@ -699,6 +699,20 @@ async fn clients_that_the_file_of_dynamic_security_does_not_know_get_at_most_its
 }
 
 #[test]
+fn the_user_of_a_tenant_does_not_get_the_dynamic_security_roles_of_its_namesake() {
+    let files = Files::new(&[], None);
+    let json = json!({"clients": [{"username": "admin"}], "defaultACLAccess": {"publishClientSend": true}});
+    files.write("dynamic.json", &json.to_string());
+    let providers = vec![ProviderSpec { name: "dynamicSecurity".into(), options: json!(files.path("dynamic.json")) }];
+    let access = Access::open(AccessConfig { providers, ..AccessConfig::default() }).unwrap();
+    let may_publish = |tenant| {
+        let admin = Principal { tenant: TenantId::new(tenant).unwrap(), ..principal(Some("admin"), "c") };
+        access.shared_permissions(&admin).may_publish(&topic("a"), Q1, false)
+    };
+    assert_eq!(["default", "acme"].map(may_publish), [true, false]);
+}
+
+#[test]
 fn the_rules_of_the_cluster_do_not_widen_the_anonymous_group_of_dynamic_security() {
     let files = Files::new(&[], None);
     let acls = json!([{"acltype": "publishClientSend", "topic": "a/#", "allow": true}]);

@@ -3,6 +3,7 @@
 use super::Access;
 use crate::permissions::{Compiled, Origin};
 use crate::{AclError, Permissions, Principal, Rights, Rules, Source};
+use base_types::TenantId;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -86,9 +87,12 @@ impl SharedRules {
     pub(super) fn permissions(&self, rights: &Rights, client: &Principal, generation: u64) -> Permissions {
         let (id, user) = (client.client.as_str(), client.user.as_deref());
         let may_connect = self.refusal(rights, client).is_none();
-        let shared = || {
-            self.in_order().map(|(source, rules)| rules.entries(id, user).of_source(source)).reduce(Compiled::or_else)
+        let entries = |(source, rules): (Source, &Rules)| {
+            // A Dynamic Security file has only users of the default tenant.
+            let is_stranger = rules.are_roles() && client.tenant != TenantId::default();
+            (if is_stranger { Compiled::default() } else { rules.entries(id, user) }).of_source(source)
         };
+        let shared = || self.in_order().map(entries).reduce(Compiled::or_else);
         match rights {
             Rights::Rules(rules) => {
                 let entries = match rules.entries(id, user).of_source(Source::User) {
