@@ -1,7 +1,7 @@
 //! Tests of the import of sessions and retained messages from Mosquitto.
 
 use hermod_tests::wire::{Connect, Level};
-use hermod_tests::{Client, Node, NodeSetup, hermod};
+use hermod_tests::{Client, Node, NodeSetup, free_port, hermod};
 use serde_json::json;
 use std::io;
 use std::path::Path;
@@ -112,15 +112,51 @@ fn a_doubtful_session_is_merged_if_its_user_has_already_returned() -> io::Result
     let top = "allowAnonymous: true\nauth: {providers: [clusterUsers]}\n".to_owned();
     let node = Node::start(NodeSetup { top, ..NodeSetup::default() })?;
     assert_eq!(node.ask("POST /api/v1/users", &[], r#"{"name": "ann", "password": "secret"}"#)?.0, 200);
-    for (number, user, is_merged) in [(1, "ann", true), (2, "bob", false)] {
-        let id = format!("of-{user}");
+    for (number, user, is_doubtful, is_merged) in
+        [(1, "ann", true, true), (2, "bob", true, true), (3, "bob", false, false)]
+    {
+        let id = format!("device-{number}");
         let connect = Connect { login: Some(("ann", "secret")), ..Connect::persistent(Level::V5, &id) };
         Client::connect(node.mqtt(), &connect)?.disconnect()?;
-        let state = json!({"user": user, "isUserDoubtful": true, "expirySeconds": 600});
+        let state = json!({"user": user, "isUserDoubtful": is_doubtful, "expirySeconds": 600});
         let sessions = json!([{"number": number, "clientId": id, "state": state}]);
         let data = json!({"source": "0123456789abcdef", "sessions": sessions});
         let (status, result) = node.ask("POST /api/v1/import", &[], &data.to_string())?;
         assert_eq!((status, !result.contains("another user")), (200, is_merged), "{result}");
+    }
+    Ok(())
+}
+
+#[test]
+fn a_session_keeps_its_username_unless_only_an_anonymous_listener_fits() -> io::Result<()> {
+    // 8883 is also the port of `tlsListener`, which is disabled.
+    let (shared, open) = (free_port()?, free_port()?);
+    let private = "auth: {providers: [clusterUsers]}";
+    let server = format!(
+        "listeners: {{a: {{host: 127.0.0.1, port: {shared}}}, b: {{host: 127.0.0.2, port: {shared}, {private}}}, \
+         c: {{host: 127.0.0.1, port: {open}}}}}"
+    );
+    let node = Node::start(NodeSetup { server, ..NodeSetup::default() })?;
+    assert_eq!(node.ask("POST /api/v1/users", &[], r#"{"name": "ann", "password": "secret"}"#)?.0, 200);
+    let cases = [
+        (Some(shared), "ann", true),
+        (Some(shared), "unchecked", false),
+        (Some(open), "ann", false),
+        (Some(8883), "ann", true),
+        (None, "ann", true),
+        (None, "unchecked", false),
+    ];
+    for (number, (port, user, is_kept)) in (1..).zip(cases) {
+        let (id, state) = (format!("device-{number}"), json!({"user": user, "port": port, "expirySeconds": 600}));
+        let sessions = json!([{"number": number, "clientId": id, "state": state}]);
+        let data = json!({"source": "0123456789abcdef", "sessions": sessions});
+        assert_eq!(node.ask("POST /api/v1/import", &[], &data.to_string())?.0, 200);
+        let anonymous = Connect::persistent(Level::V5, &id);
+        if is_kept {
+            assert_eq!(Client::refused(node.mqtt(), &anonymous)?, 0x85, "{user} at {port:?}");
+        } else {
+            assert!(Client::connect(node.mqtt(), &anonymous)?.session_present(), "{user} at {port:?}");
+        }
     }
     Ok(())
 }

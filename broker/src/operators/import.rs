@@ -14,7 +14,7 @@ use inbox_api::Entry;
 use inbox_store::{ImportedSession, ImportedState, WillHandling};
 use management::AskError;
 use management::model::{ForeignData, ForeignMessage, ForeignSession, ForeignState, ImportResult};
-use mqtt_auth::UserName;
+use mqtt_auth::{Principal, UserName};
 use mqtt_codec::{Decoder, Packet, Publish, Role, Version};
 use ring::digest::{SHA256, digest};
 use std::num::{NonZeroU16, NonZeroU32};
@@ -184,23 +184,14 @@ impl Nodes {
     }
 
     fn state_of(&self, id: &ClientKey, state: ForeignState) -> Result<ImportedState, AskError> {
-        let (settings, access) = (self.node.tenants.settings(&id.tenant), &self.node.access);
-        let (has_users, may_be_anonymous) = match state.port.and_then(|port| self.listener_at(port)).as_deref() {
-            Some(listener) => (access.at(listener).names_clients(), access.at(listener).accepts_anonymous()),
-            None => (access.has_users(), true),
-        };
-        let owner_of = |user: Option<&str>| self.node.owners.owner(&id.tenant, user.and_then(UserName::new).as_ref());
-        let named = owner_of(state.user.as_deref().filter(|_| has_users));
-        // A client that has already returned as this user settles the doubt.
-        let is_doubtful = state.is_user_doubtful && self.node.inbox.owner(id).is_none_or(|owner| owner != named);
-        let owner = if is_doubtful && may_be_anonymous { owner_of(None) } else { named };
+        let (settings, owner) = (self.node.tenants.settings(&id.tenant), self.owner_of(id, &state));
         let received = state.received.into_iter().map(NonZeroU16::new).collect::<Option<_>>();
         Ok(ImportedState {
             is_restored: false,
             has_empty_queue: false,
             is_paused: false,
             will_handling: WillHandling::Schedule,
-            owner: self.node.owner_for_import(id, &owner),
+            owner,
             expiry_secs: state.expiry_seconds.min(settings.max_session_expiry_seconds),
             limits: settings.queue_limits(),
             detached_at: state.asleep_since_millis.map(WallMs),
@@ -212,13 +203,21 @@ impl Nodes {
         })
     }
 
-    /// Returns the name of the listener with a port.
-    fn listener_at(&self, port: u16) -> Option<String> {
-        let port = port.to_string();
-        self.config.lock().iter().filter(|setting| setting.value == port).find_map(|setting| {
-            let path = setting.key.strip_prefix("mqttServiceConfig.server.")?.strip_suffix(".port")?;
-            path.rsplit('.').next().map(str::to_owned)
-        })
+    /// Returns the owner of an imported session.
+    fn owner_of(&self, id: &ClientKey, state: &ForeignState) -> ByteString {
+        let user = state.user.as_deref().and_then(UserName::new);
+        let named = self.node.owners.owner(&id.tenant, user.as_ref());
+        // A client that has already returned as this user settles the doubt.
+        let is_doubtful = state.is_user_doubtful && self.node.inbox.owner(id).is_none_or(|owner| owner != named);
+        let client = Principal { tenant: id.tenant.clone(), user, client: id.client.clone(), accepted: None };
+        let is_trusted = self.node.access.trusts_imported_name(&client, &self.listeners_at(state.port), is_doubtful);
+        self.node.owner_for_import(id, &if is_trusted { named } else { ByteString::new() })
+    }
+
+    /// Returns the names of the listeners with a port, or of all if there is none.
+    fn listeners_at(&self, port: Option<u16>) -> Vec<&str> {
+        let is_known = self.ports.iter().any(|(_, own)| Some(*own) == port);
+        self.ports.iter().filter(|(_, own)| !is_known || Some(*own) == port).map(|(name, _)| name.as_str()).collect()
     }
 }
 

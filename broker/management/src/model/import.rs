@@ -73,8 +73,8 @@ pub struct ForeignState {
     /// Whether the client may have had no user name. Then the name counts only if the listener of the client requires
     /// one.
     pub is_user_doubtful: bool,
-    /// TCP port to which the client was connected. If the listener of this node with that port has no users, the
-    /// session belongs to a client without a user name.
+    /// TCP port to which the client was connected. The session belongs to a client without a user name if a
+    /// listener of this node with that port has no users, and no other one could accept the name.
     pub port: Option<u16>,
     /// Seconds that the session outlives a connection; 4,294,967,295 means for ever.
     pub expiry_seconds: u32,
