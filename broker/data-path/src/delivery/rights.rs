@@ -184,11 +184,18 @@ impl Node {
         topic: &TopicName,
     ) -> bool {
         let id = ClientKey { tenant: tenant.clone(), client: client.clone() };
-        let Some(session) = self.ownership(&id, incarnation) else { return true };
+        let Some(mut session) = self.ownership(&id, incarnation) else { return true };
+        if session.rules == SessionRules::OfLogin {
+            return true;
+        }
+        // A login during an upgrade records no rules. Denied messages can't pile up while its connection lasts.
+        if session.rules == SessionRules::Unknown && self.is_connected(tenant, client) {
+            session.rules = SessionRules::OfLogin;
+        }
         let allows = |rights: &[Permissions]| rights.is_empty() || rights.iter().any(|it| it.may_receive(topic));
         // A connection that changes the rules of a session sets its routes again, see `Shard::announce_rules`.
         let is_outdated = || self.inbox.is_spread() && self.dist.has_newer_connection(&id, session.version.into());
-        session.rules == SessionRules::OfLogin || self.check_receiver(&id, &session, allows) || is_outdated()
+        self.check_receiver(&id, &session, allows) || is_outdated()
     }
 
     /// Returns the latest connection of the session with this number. With several ranges, this node's routes can be
@@ -222,7 +229,7 @@ impl Node {
         }
         let is_by_name = matches!(session.rules, SessionRules::OfOwner | SessionRules::OfListedOwner);
         // With Mosquitto's rules, a subscription to `#` would otherwise fill its queue with denied messages.
-        let may_have_rules = !is_by_name && !access.accepts_wide_filters();
+        let may_have_rules = session.rules == SessionRules::OfLogin || !is_by_name && !access.accepts_wide_filters();
         let of_name = |it: Principal| {
             let stored = if is_by_name { access.by_name(&it) } else { access.of_stored(&it) };
             stored.into_iter().chain(access.of_unlisted(&it, may_have_rules))
