@@ -371,6 +371,33 @@ fn a_client_id_that_another_user_has_on_another_node_is_refused_with_this_reason
     })
 }
 
+#[test]
+fn another_user_creates_no_session_with_the_id_of_a_client_whose_node_stalls() -> io::Result<()> {
+    const STALL: Duration = Duration::from_millis(300);
+    let (directory, net) = (TempDir::new()?, Net::loopback(2));
+    let users = directory.path().join("users.txt");
+    for name in ["ann", "eve"] {
+        assert!(hermod_user("add", &users, name, name)?);
+    }
+    let arguments = vec![format!("-Dauth.usersFile={}", users.display()), "-DclusterConfig.timingFactor=3".to_owned()];
+    let setup = ClusterSetup { voters: 1, arguments, ..ClusterSetup::of(2)? };
+    let mut cluster = Cluster::start(&net, setup, directory.path(), LIMIT)?;
+    let device = |user, session_expiry| Connect { client_id: "device", session_expiry, ..named(Level::V5, user, user) };
+    // The stall of a leader delays the stranger anyway, so each node has a turn.
+    for (stalled, other) in [(0, cluster.mqtt(1)), (1, cluster.mqtt(0))] {
+        // The first check of a password may outlast the stall.
+        Client::connect(other, &named(Level::V5, "eve", "eve"))?.disconnect()?;
+        let owner = Client::connect(cluster.mqtt(stalled), &device("ann", 0))?;
+        cluster.stop(stalled)?;
+        let stranger = std::thread::spawn(move || Client::refused(other, &device("eve", 3600)));
+        std::thread::sleep(STALL);
+        cluster.resume(stalled)?;
+        assert_eq!(stranger.join().unwrap()?, 0x85);
+        owner.disconnect()?;
+    }
+    Ok(())
+}
+
 /// Connects an anonymous client over WebSocket with these headers. Returns the CONNACK code, or `None` if the node
 /// refuses the upgrade.
 fn over_websocket(to: SocketAddr, headers: &str) -> io::Result<Option<u8>> {

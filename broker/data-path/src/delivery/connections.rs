@@ -119,6 +119,11 @@ impl Announcement {
         drop(tokio::time::timeout(CONNACK_WAITS, self.0.are_complete.cancelled()).await);
     }
 
+    /// Waits until these nodes have replied, or their time for that is over.
+    pub(crate) async fn completed(&self) {
+        self.0.are_complete.cancelled().await;
+    }
+
     /// Returns whether a node has replied that another user has the client id of this connection.
     pub(crate) fn is_refused(&self, connection: ConnectionNumber) -> bool {
         self.0.refused.lock().contains(&connection)

@@ -389,6 +389,9 @@ impl Shard {
                 }
             };
             tokio::join!(announcement.arrived(), Box::pin(learn_session));
+            if request.expiry_secs > 0 && self.node.access.has_users() {
+                Box::pin(self.await_objections(&id, &announcement)).await;
+            }
             if announcement.is_refused(stamp) {
                 return Err(AttachError::NotOwner);
             }
@@ -444,6 +447,25 @@ impl Shard {
             None => Review::Passed,
         };
         Ok(Opened { attached, review })
+    }
+
+    /// Waits longer for slow nodes if a client is about to create a persistent session. Another user may have a clean
+    /// session with its ID on such a node, and the new session would lock that user out.
+    async fn await_objections(&self, id: &ClientKey, announcement: &Announcement) {
+        let is_resumed = async {
+            if self.node.inbox.incarnation(id).is_none() {
+                drop(self.node.inbox.linearize_range(self.node.inbox.number_of(id)).await);
+            }
+            if self.node.inbox.incarnation(id).is_none() {
+                std::future::pending().await
+            }
+        };
+        tokio::select! {
+            biased;
+            () = announcement.completed() => {}
+            () = is_resumed => {}
+            () = tokio::time::sleep(2 * self.node.confirmation.timeout()) => {}
+        }
     }
 
     /// Returns whether a client that waits for its session has given up, or has been refused meanwhile.
