@@ -2,9 +2,10 @@
 //! checks an intermediate CA that is in the trust file.
 
 use crate::revocation::{RevocationLists, Role};
+use crate::signatures::Signature;
 use rustls::CertificateError;
 use std::collections::HashMap;
-use x509_parser::prelude::X509Certificate;
+use x509_parser::prelude::{ParsedExtension, X509Certificate};
 
 /// The trusted certificates of a listener, indexed by subject.
 pub(crate) struct Hierarchy<'a> {
@@ -50,11 +51,6 @@ impl<'a> Hierarchy<'a> {
         intermediates.filter(lacks_list).map(|it| it.subject().to_string()).collect()
     }
 
-    /// Returns whether another trusted certificate has signed this one.
-    pub(crate) fn is_subordinate(&self, certificate: &X509Certificate<'_>) -> bool {
-        certificate.subject() != certificate.issuer() && self.issuers(certificate).next().is_some()
-    }
-
     fn is_listed(&self, certificate: &X509Certificate<'_>, lists: &RevocationLists) -> bool {
         if !lists.mention(certificate) {
             return false;
@@ -73,8 +69,29 @@ impl<'a> Hierarchy<'a> {
         self.by_subject.get(certificate.issuer().as_raw()).into_iter().flatten().copied()
     }
 
-    fn issuers(&self, certificate: &X509Certificate<'_>) -> impl Iterator<Item = usize> {
-        let has_signed = |it: &usize| certificate.verify_signature(Some(self.certificates[*it].public_key())).is_ok();
-        self.named_issuers(certificate).filter(has_signed)
+    /// Iterates over the indexes of the certificates that have signed this one.
+    pub(crate) fn issuers(&self, certificate: &X509Certificate<'_>) -> impl Iterator<Item = usize> {
+        self.named_issuers(certificate).filter(|issuer| has_signed(&self.certificates[*issuer], certificate))
+    }
+}
+
+/// Returns whether a CA with the right name has signed a certificate. If the signature can't be verified, the key
+/// identifiers decide, or else the name alone.
+fn has_signed(issuer: &X509Certificate<'_>, certificate: &X509Certificate<'_>) -> bool {
+    let key = issuer.public_key();
+    match Signature::of(&certificate.verify_signature(Some(key)), &certificate.signature_algorithm, key) {
+        Signature::Valid => true,
+        Signature::Invalid => false,
+        Signature::Unverifiable => {
+            let own = issuer.extensions().iter().find_map(|it| match it.parsed_extension() {
+                ParsedExtension::SubjectKeyIdentifier(id) => Some(id.0),
+                _ => None,
+            });
+            let named = certificate.extensions().iter().find_map(|it| match it.parsed_extension() {
+                ParsedExtension::AuthorityKeyIdentifier(key) => Some(key.key_identifier.as_ref()?.0),
+                _ => None,
+            });
+            own.zip(named).is_none_or(|(own, named)| own == named)
+        }
     }
 }

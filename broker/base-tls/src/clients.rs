@@ -2,11 +2,11 @@
 
 use crate::authorities::Hierarchy;
 use crate::legacy::{Version1, check_validity, parse};
+use crate::limits::{Chain, Limits, is_self_issued};
 use crate::revocation::{ListExpiry, RevocationLists, Role};
-use crate::roots::Roots;
 use rustls::client::danger::HandshakeSignatureValid;
 use rustls::crypto::{self, WebPkiSupportedAlgorithms, ring};
-use rustls::pki_types::{CertificateDer, UnixTime};
+use rustls::pki_types::{CertificateDer, TrustAnchor, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::{
     CertificateError, DigitallySignedStruct, DistinguishedName, Error, OtherError, RootCertStore, SignatureScheme,
@@ -32,7 +32,7 @@ pub struct TrustedClients {
     authorities: Vec<CertificateDer<'static>>,
     /// The trust anchor of each of the `authorities`.
     anchors: RootCertStore,
-    roots: Roots,
+    limits: Limits,
     /// Whether each of the `authorities` is revoked.
     revoked: Vec<bool>,
     subjects: Vec<DistinguishedName>,
@@ -65,11 +65,11 @@ impl TrustedClients {
             withdrawn.extend(gone.map(|(certificate, _)| certificate.subject().as_raw().to_vec()));
         }
         let (subjects, algorithms) = (anchors.subjects(), ring::default_provider().signature_verification_algorithms);
-        let (roots, removed) = (Roots::new(&authorities)?, Vec::new());
+        let (limits, removed) = (Limits::new(&authorities), Vec::new());
         Ok(Self {
             authorities,
             anchors,
-            roots,
+            limits,
             revoked,
             subjects,
             withdrawn,
@@ -144,7 +144,7 @@ impl TrustedClients {
         &self.unchecked
     }
 
-    /// Finds a path to a trusted CA on which no certificate is revoked.
+    /// Finds a path to a trusted CA that meets the limits of all CAs, and on which no certificate is revoked.
     fn verify_version_3(
         &self,
         certificate: &CertificateDer<'_>,
@@ -153,19 +153,42 @@ impl TrustedClients {
     ) -> Result<(), webpki::Error> {
         let (certificate, usage) = (EndEntityCert::try_from(certificate)?, KeyUsage::client_auth());
         let (algorithms, anchors) = (self.algorithms.all, &self.anchors.roots);
-        let check = |path: &VerifiedPath<'_>| self.check_path(path, now);
-        certificate.verify_for_usage(algorithms, anchors, intermediates, now, usage, None, Some(&check))?;
-        self.roots.check(&certificate, intermediates, algorithms, now)
+        let check = |path: &VerifiedPath<'_>| {
+            // A reissued CA has an equal anchor, so only the address identifies the certificate.
+            let index = anchors.iter().position(|anchor| std::ptr::eq(anchor, path.anchor()));
+            let index = index.ok_or(webpki::Error::UnknownIssuer)?;
+            self.check_limits(path, index, now)?;
+            self.check_revocation(path, index)
+        };
+        certificate.verify_for_usage(algorithms, anchors, intermediates, now, usage, None, Some(&check)).map(drop)
     }
 
-    /// Checks the revocation status of every certificate on a path whose signatures are valid.
-    fn check_path(&self, path: &VerifiedPath<'_>, now: UnixTime) -> Result<(), webpki::Error> {
+    /// Checks the limits that webpki ignores, on a path to the trusted certificate `index`.
+    fn check_limits(&self, path: &VerifiedPath<'_>, index: usize, now: UnixTime) -> Result<(), webpki::Error> {
+        let sent: Vec<_> = path.intermediate_certificates().map(webpki::Cert::der).collect();
+        let parsed: Vec<_> = sent.iter().map(|der| parse(der)).collect::<Option<_>>().ok_or(webpki::Error::BadDer)?;
+        if !parsed.iter().all(|it| may_sign(it, now)) {
+            return Err(webpki::Error::EndEntityUsedAsCa);
+        }
+        // webpki checks the constraints of a higher CA if the path's own anchor has them.
+        let meets_constraints = |authority: usize| {
+            let name_constraints = self.anchors.roots[authority].name_constraints.clone();
+            name_constraints.is_none() || authority == index || {
+                let anchor = [TrustAnchor { name_constraints, ..path.anchor().clone() }];
+                let (algorithms, usage) = (self.algorithms.all, KeyUsage::client_auth());
+                path.end_entity().verify_for_usage(algorithms, &anchor, &sent, now, usage, None, None).is_ok()
+            }
+        };
+        let authorities = parsed.iter().filter(|it| !is_self_issued(it)).count();
+        let chain = Chain { authorities, meets_constraints: &meets_constraints, now };
+        self.limits.allow(index, &chain).then_some(()).ok_or(webpki::Error::CertDistrusted)
+    }
+
+    /// Checks the revocation status of every certificate on a path to the trusted certificate `index`.
+    fn check_revocation(&self, path: &VerifiedPath<'_>, index: usize) -> Result<(), webpki::Error> {
         if self.lists.is_empty() {
             return Ok(());
         }
-        // A reissued CA has an equal anchor, so only the address identifies the certificate.
-        let index = self.anchors.roots.iter().position(|anchor| std::ptr::eq(anchor, path.anchor()));
-        let index = index.ok_or(webpki::Error::UnknownIssuer)?;
         if self.revoked[index] {
             return Err(webpki::Error::CertRevoked);
         }
@@ -173,8 +196,6 @@ impl TrustedClients {
         let chain: Vec<_> = chain.map(webpki::Cert::der).collect();
         let chain: Vec<_> = chain.iter().map(|der| parse(der)).collect::<Option<_>>().ok_or(webpki::Error::BadDer)?;
         let anchor = parse(&self.authorities[index]).ok_or(webpki::Error::BadDer)?;
-        // Nobody revokes an expired certificate, so it must not stand in for a revoked one with the same key.
-        check_validity(&anchor, now).map_err(|_| webpki::Error::UnknownIssuer)?;
         for (depth, certificate) in chain.iter().enumerate() {
             let issuer = chain.get(depth + 1);
             if issuer.and_then(|it| it.key_usage().ok().flatten()).is_some_and(|usage| !usage.value.crl_sign()) {
@@ -190,11 +211,15 @@ impl TrustedClients {
         Ok(())
     }
 
-    /// Checks that a trusted CA has signed the certificate directly, and that neither of them is revoked.
+    /// Checks that a trusted CA has signed the certificate directly and within its limits, and that neither is revoked.
     fn verify_version_1(&self, old: &Version1<'_>, now: UnixTime) -> Result<(), CertificateError> {
         old.check(now)?;
-        let authorities = self.authorities.iter().zip(&self.revoked).filter_map(|(der, it)| Some((parse(der)?, *it)));
-        let signers = authorities.filter(|(it, _)| old.is_signed_by(it) && check_validity(it, now).is_ok());
+        // Name constraints are about alternative names too, which this certificate can't have.
+        let meets_constraints = |authority: usize| self.anchors.roots[authority].name_constraints.is_none();
+        let chain = Chain { authorities: 0, meets_constraints: &meets_constraints, now };
+        let authorities = self.authorities.iter().enumerate().filter_map(|(index, der)| Some((index, parse(der)?)));
+        let signers = authorities.filter(|(index, it)| old.is_signed_by(it) && self.limits.allow(*index, &chain));
+        let signers = signers.map(|(index, it)| (it, self.revoked[index]));
         match signers.min_by_key(|(_, is_revoked)| *is_revoked) {
             None => Err(CertificateError::UnknownIssuer),
             Some((_, true)) => Err(CertificateError::Revoked),

@@ -60,9 +60,7 @@ impl<'a> Version1<'a> {
 
     /// Returns whether a CA has signed the certificate directly.
     pub(crate) fn is_signed_by(&self, authority: &X509Certificate<'_>) -> bool {
-        // Name constraints are about alternative names too, which this certificate can't have.
         authority.subject().as_raw() == self.0.issuer().as_raw()
-            && authority.name_constraints().is_ok_and(|constraints| constraints.is_none())
             && self.0.verify_signature(Some(authority.public_key())).is_ok()
     }
 

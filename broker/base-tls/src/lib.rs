@@ -7,9 +7,10 @@
 mod authorities;
 mod clients;
 mod legacy;
+mod limits;
 mod revocation;
-mod roots;
 mod servers;
+mod signatures;
 
 pub use clients::{ClientPolicy, TrustedClients};
 pub use legacy::is_about_version_1;

@@ -4,6 +4,7 @@
 //! verifies its signature in every handshake. This module uses the newest lists of the issuer's key, and verifies each
 //! signature once.
 
+use crate::signatures::Signature;
 use rustls::CertificateError;
 use rustls::pki_types::CertificateRevocationListDer;
 use std::collections::{HashMap, HashSet};
@@ -50,7 +51,7 @@ struct IssuerLists {
     by_key: Mutex<HashMap<Vec<u8>, InForce>>,
 }
 
-type InForce = Arc<[Arc<List>]>;
+type InForce = Arc<[(Arc<List>, Signature)]>;
 
 #[derive(Debug)]
 struct List {
@@ -109,7 +110,8 @@ impl RevocationLists {
         issuer.is_some_and(|issuer| issuer.lists.iter().any(|list| list.has(certificate)))
     }
 
-    /// Checks that a list signed with the issuer's key covers the certificate, and that none in force revokes it.
+    /// Checks that a list signed with the issuer's key covers the certificate, and that none in force revokes it. A list
+    /// whose signature can't be verified may revoke the certificate, but doesn't vouch for it.
     pub(crate) fn check(
         &self,
         certificate: &X509Certificate<'_>,
@@ -118,28 +120,30 @@ impl RevocationLists {
     ) -> Result<(), CertificateError> {
         let issuer = self.by_issuer.get(certificate.issuer().as_raw());
         let lists = issuer.ok_or(CertificateError::UnknownRevocationStatus)?.in_force(issuer_key);
-        let mut covering = lists.iter().filter(|list| list.covers(certificate, role)).peekable();
-        if covering.peek().is_none() {
-            Err(CertificateError::UnknownRevocationStatus)
-        } else if covering.any(|list| list.has(certificate)) {
+        let covering = || lists.iter().filter(|(list, _)| list.covers(certificate, role));
+        if covering().any(|(list, _)| list.has(certificate)) {
             Err(CertificateError::Revoked)
-        } else {
+        } else if covering().any(|(_, signature)| *signature == Signature::Valid) {
             Ok(())
+        } else {
+            Err(CertificateError::UnknownRevocationStatus)
         }
     }
 }
 
 impl IssuerLists {
-    /// Returns the newest lists that a key has signed.
+    /// Returns the lists that a key has or may have signed, unless it has certainly signed a newer one.
     fn in_force(&self, key: &SubjectPublicKeyInfo<'_>) -> InForce {
         // The lock is held during the checks, so that simultaneous handshakes don't repeat them.
         let mut by_key = self.by_key.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(lists) = by_key.get(key.raw) {
             return Arc::clone(lists);
         }
-        let signed: Vec<_> = self.lists.iter().filter(|list| list.verify_signature(key).is_some()).collect();
-        let newest = signed.iter().copied().filter(|list| !signed.iter().any(|it| it.supersedes(list)));
-        let newest: InForce = newest.cloned().collect();
+        let verified = self.lists.iter().filter_map(|list| Some((Arc::clone(list), list.verify_signature(key)?)));
+        let signed: Vec<_> = verified.filter(|(_, signature)| *signature != Signature::Invalid).collect();
+        let is_superseded =
+            |list: &List| signed.iter().any(|(it, signature)| *signature == Signature::Valid && it.supersedes(list));
+        let newest: InForce = signed.iter().filter(|(list, _)| !is_superseded(list)).cloned().collect();
         if by_key.len() < KEYS_MAX {
             by_key.insert(key.raw.to_vec(), Arc::clone(&newest));
         }
@@ -181,13 +185,17 @@ impl List {
     }
 
     /// Verifies the signature without parsing the entries again.
-    fn verify_signature(&self, key: &SubjectPublicKeyInfo<'_>) -> Option<()> {
+    fn verify_signature(&self, key: &SubjectPublicKeyInfo<'_>) -> Option<Signature> {
         let content = Any::from_der(&self.der).ok()?.1.data;
         let (rest, _) = Any::from_der(content).ok()?;
         let signed = content.get(..content.len() - rest.len())?;
         let (rest, algorithm) = AlgorithmIdentifier::from_der(rest).ok()?;
         let (_, signature) = BitString::from_der(rest).ok()?;
-        x509_parser::verify::verify_signature(key, &algorithm, &signature, signed).ok()
+        Some(Signature::of(
+            &x509_parser::verify::verify_signature(key, &algorithm, &signature, signed),
+            &algorithm,
+            key,
+        ))
     }
 
     /// Returns whether this list replaces another one of the same key. If dates and numbers disagree about which is

@@ -4,10 +4,11 @@
 
 mod pki;
 
+use base_tls::{ClientPolicy, RevocationLists, TrustedClients};
 use pki::{Kind, Party, accepts, verifier};
 use rcgen::{
     BasicConstraints, CertificateParams, CrlDistributionPoint, CrlIssuingDistributionPoint, CrlScope,
-    ExtendedKeyUsagePurpose, GeneralSubtree, IsCa, KeyPair, NameConstraints, date_time_ymd,
+    ExtendedKeyUsagePurpose, GeneralSubtree, IsCa, KeyPair, KeyUsagePurpose, NameConstraints, date_time_ymd,
 };
 use rustls::pki_types::UnixTime;
 
@@ -49,26 +50,80 @@ fn an_expired_certificate_does_not_stand_in_for_its_revoked_successor() {
     }
 }
 
+/// Changes the signature algorithm from SHA-256 to SHA-512, which ring doesn't support with ECDSA.
+fn unverifiable(der: &[u8]) -> Vec<u8> {
+    const ECDSA_WITH_SHA_256: [u8; 8] = [0x2a, 0x86, 0x48, 0xce, 0x3d, 4, 3, 2];
+    let mut changed = der.to_vec();
+    for (at, _) in der.windows(8).enumerate().filter(|(_, part)| *part == ECDSA_WITH_SHA_256) {
+        changed[at + 7] = 4;
+    }
+    changed
+}
+
 #[test]
-fn the_limits_of_its_chain_apply_to_a_trusted_intermediate() {
+fn the_limits_of_all_trusted_cas_in_its_chain_apply_to_a_client() {
     type Change = fn(&mut CertificateParams);
     let accepted = |of_root: Change, of_upper: Change| {
         let root = Party::with("root", 1, Kind::Authority, None, |params, _| of_root(params));
-        let upper = Party::with("upper", 2, Kind::Authority, Some(&root), |params, _| of_upper(params));
+        let mut upper = Party::with("upper", 2, Kind::Authority, Some(&root), |params, _| of_upper(params));
         let lower = Party::new("lower", 3, Kind::Authority, Some(&upper));
-        accepts(&verifier(&[&root, &upper, &lower], &[]), &Party::new("device", 4, Kind::Client, Some(&lower)), &[])
+        let [new, old] = [Kind::Client, Kind::Version1Client].map(|kind| Party::new("device", 4, kind, Some(&lower)));
+        let (all, sent) = (verifier(&[&root, &upper, &lower], &[]), [lower.der.clone(), upper.der.clone()]);
+        let is_accepted = accepts(&all, &new, &[]);
+        assert_eq!(accepts(&all, &old, &[]), is_accepted, "version 1");
+        assert_eq!(accepts(&verifier(&[&root], &[]), &new, &sent), is_accepted, "only the root is trusted");
+        upper.der = unverifiable(&upper.der).into();
+        assert_eq!(accepts(&verifier(&[&root, &upper, &lower], &[]), &new, &[]), is_accepted, "unverifiable");
+        is_accepted
     };
     let nothing: Change = |_| {};
     let expired: Change = |it| it.not_after = date_time_ymd(2020, 1, 1);
+    let for_servers: Change = |it| it.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
+    let one_below: Change = |it| it.is_ca = IsCa::Ca(BasicConstraints::Constrained(1));
     let other_names: Change = |it| {
         let permitted_subtrees = vec![GeneralSubtree::DnsName("a.example".to_owned())];
         it.name_constraints = Some(NameConstraints { permitted_subtrees, excluded_subtrees: Vec::new() });
     };
-    assert!(accepted(nothing, nothing));
-    assert!(!accepted(expired, nothing) && !accepted(nothing, expired));
-    assert!(!accepted(other_names, nothing));
-    assert!(!accepted(nothing, |it| it.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth]));
+    assert!(accepted(nothing, nothing) && accepted(nothing, one_below));
+    for limit in [expired, for_servers, other_names] {
+        assert!(!accepted(limit, nothing) && !accepted(nothing, limit));
+    }
+    assert!(!accepted(one_below, nothing));
     assert!(!accepted(nothing, |it| it.is_ca = IsCa::Ca(BasicConstraints::Constrained(0))));
+}
+
+#[test]
+fn a_ca_that_the_client_sends_needs_the_right_to_sign_certificates() {
+    let root = Party::new("root", 1, Kind::Authority, None);
+    let accepted = |usage| {
+        let factory = Party::with("factory", 2, Kind::Authority, Some(&root), |it, _| it.key_usages = vec![usage]);
+        accepts(&verifier(&[&root], &[]), &Party::new("device", 3, Kind::Client, Some(&factory)), &[factory.der])
+    };
+    assert_eq!([KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::DigitalSignature].map(accepted), [true, false]);
+}
+
+#[test]
+fn a_revoked_ca_takes_along_a_ca_whose_signature_is_unverifiable() {
+    let [root, factory, _] = root_factory_and_device();
+    let mut line = Party::new("line", 3, Kind::Authority, Some(&factory));
+    line.der = unverifiable(&line.der).into();
+    let device = Party::new("device", 4, Kind::Client, Some(&line));
+    let lists = |revoked| [line.list(1, []), factory.list(1, []), root.list(1, [revoked])];
+    let accepted = |revoked| accepts(&verifier(&[&root, &factory, &line], &lists(revoked)), &device, &[]);
+    assert_eq!([9, factory.serial].map(accepted), [true, false]);
+}
+
+#[test]
+fn a_list_with_an_unverifiable_signature_revokes_but_does_not_vouch() {
+    let [_, factory, device] = root_factory_and_device();
+    let accepted = |verifiable: Option<u64>, revoked: u64| {
+        let older = verifiable.map(|serial| factory.list(1, [serial]).der().clone());
+        let lists = older.into_iter().chain([unverifiable(factory.list(2, [revoked]).der()).into()]).collect();
+        let (trusted, lists) = (vec![factory.der.clone()], RevocationLists::parse(lists).unwrap());
+        accepts(&TrustedClients::new(trusted, lists, ClientPolicy::default()).unwrap(), &device, &[])
+    };
+    assert!(accepted(Some(9), 9));
+    assert!(!accepted(Some(9), device.serial) && !accepted(Some(device.serial), 9) && !accepted(None, 9));
 }
 
 #[test]
