@@ -157,6 +157,7 @@ impl Controller {
             let decision = self.admit(now, landscape, index, decision);
             if let Decision::Now(command) = &decision {
                 self.begin(now, index, command);
+                self.returns.order(landscape, command);
                 return (decision, Some(&self.policies[index].name));
             }
             let merged = sooner(rest.0.clone(), decision);

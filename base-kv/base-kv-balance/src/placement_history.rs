@@ -7,7 +7,8 @@
 //!
 //! A range can also lose a placement without any balancer. For example, with `ackPolicy: insync` a voter loses its vote
 //! when it delays acknowledgements, and gets it back when it has caught up. If that happens rarely, the returns count
-//! as new each time.
+//! as new each time. Elections move leaders too, very often in an overloaded cluster. So a leader counts only if this
+//! node has handed it the leadership.
 
 use crate::view::{leaders, replicas};
 use base_kv_api::RangeId;
@@ -50,6 +51,8 @@ struct Past {
     /// For each placement: how often the range got it, and when the range last had this placement, as the time since
     /// the start of the process.
     had: BTreeMap<Place, (u32, Duration)>,
+    /// Placement that this node's last command is to bring about, until the range has it.
+    ordered: Option<Place>,
 }
 
 impl Past {
@@ -112,11 +115,20 @@ impl PlacementHistory {
                 if past.had.len() >= PLACES_MAX && !past.had.contains_key(place) {
                     continue;
                 }
+                let is_ordered = past.ordered.take_if(|ordered| ordered == place).is_some();
+                let counts = !past.now.contains(place) && (is_ordered || matches!(place, Place::Members { .. }));
                 let (times, last) = past.had.entry(place.clone()).or_default();
-                *times = times.saturating_add(u32::from(!past.now.contains(place)));
+                *times = times.saturating_add(u32::from(counts));
                 *last = now;
             }
             past.now = places;
+        }
+    }
+
+    /// Records that this node gives a command.
+    pub(crate) fn order(&mut self, landscape: &Landscape, command: &Command) {
+        if let Some((range, place)) = place_after(landscape, command) {
+            self.ranges.entry(range).or_default().ordered = Some(place);
         }
     }
 

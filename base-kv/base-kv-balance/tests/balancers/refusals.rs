@@ -1,6 +1,6 @@
 //! Tests that a range whose commands are refused or delayed does not hold up the other ranges of its node.
 
-use crate::policies::{RANGE, node, nodes, replica_cnt, seconds, with_range};
+use crate::policies::{RANGE, node, nodes, on, replica_cnt, seconds, with_range};
 use crate::recovery::lost_majority;
 use base_kv_api::RangeId;
 use base_kv_api::balance::{Balancer, Command, Decision, Landscape};
@@ -126,4 +126,37 @@ fn delayed_ranges_are_checked_every_second_and_their_report_stays_the_same() {
         reports.extend(controller.undone().map(|(_, report)| report.to_owned()));
     }
     assert_eq!(reports, [reports[0].as_str(); 3]);
+}
+
+/// Wants node 2 to lead, from second 100 on.
+struct PrefersSecond;
+
+impl Balancer for PrefersSecond {
+    fn name(&self) -> &str {
+        "PrefersSecond"
+    }
+
+    fn balance(&mut self, now: Duration, landscape: &Landscape) -> Decision {
+        let leads = landscape.nodes[&landscape.me].replicas[0].leader == Some(on(1));
+        if leads && now >= seconds(100) {
+            Decision::Now(Command::TransferLeader { range: RANGE, to: on(2) })
+        } else {
+            Decision::Idle
+        }
+    }
+}
+
+#[test]
+fn a_transfer_is_delayed_after_undone_transfers_but_not_after_elections() {
+    let mut controller = Controller::new(vec![Box::new(PrefersSecond)]);
+    let [first, second] = [[1, 2, 3], [2, 1, 3]].map(|voters| with_range(nodes(3), RANGE, &voters, &[]));
+    let mut transfers = Vec::new();
+    for now in (0..140).step_by(10) {
+        if let Decision::Now(_) = controller.next(seconds(now), &first).0 {
+            controller.settled(seconds(now), Ok(()));
+            transfers.push(now);
+        }
+        controller.next(seconds(now + 1), &second);
+    }
+    assert_eq!(transfers, [100, 110]);
 }
