@@ -450,8 +450,6 @@ impl Access {
         }
         let mut acceptance = self.acceptance(Some(provider), grant.rights.clone(), info);
         // A user who is added to the cluster later overrides the entry in a file.
-        let has_accounts =
-            |name: &str| [ClusterAccounts::NAME, UsersFile::NAME, DynamicSecurityFile::NAME].contains(&name);
         if let Some(user) = &grant.user
             && let Some((accepted_by, _)) = self.providers.get(provider).filter(|(name, _)| has_accounts(name))
             && self.providers.iter().take(provider + 1).any(|(name, _)| name == ClusterAccounts::NAME)
@@ -567,7 +565,7 @@ impl Access {
     /// cluster has its user by now. For a client of which only the stored session is known, all providers are asked:
     /// the same name from two providers is the same user.
     fn standing(&self, client: &Principal) -> Standing {
-        if client.accepted.as_ref().is_some_and(Acceptance::has_namesake) {
+        if client.accepted.as_ref().is_some_and(Acceptance::has_namesake) || self.is_shadowed(client) {
             return Standing::Unknown;
         }
         if let Some(Acceptance { user: Some(user), .. }) = &client.accepted
@@ -604,6 +602,16 @@ impl Access {
         }
     }
 
+    /// Returns whether the file of an earlier provider has gained the name with which a client has logged in. That file
+    /// now decides what its session queues, so the client must log in again.
+    fn is_shadowed(&self, client: &Principal) -> bool {
+        let index = client.accepted.as_ref().and_then(|accepted| accepted.provider);
+        let Some((index, user)) = index.zip(client.user.as_deref()) else { return false };
+        client.tenant == TenantId::default()
+            && self.providers.get(index).is_some_and(|(name, _)| has_accounts(name))
+            && self.providers.iter().take(index).any(|(_, earlier)| earlier.has_in_file(user))
+    }
+
     /// Returns a number that grows whenever the permissions of a connected client may have changed. The call costs two
     /// atomic loads.
     #[must_use]
@@ -623,6 +631,11 @@ impl std::fmt::Debug for Access {
         let providers: Vec<&str> = self.providers.iter().map(|(name, _)| name.as_str()).collect();
         f.debug_struct("Access").field("providers", &providers).finish_non_exhaustive()
     }
+}
+
+/// Returns whether the provider with this name checks passwords against a list of users.
+fn has_accounts(provider: &str) -> bool {
+    [ClusterAccounts::NAME, UsersFile::NAME, DynamicSecurityFile::NAME].contains(&provider)
 }
 
 /// Returns whether a grant is for the user whom an earlier provider has named, see [`Answer::Named`].

@@ -132,6 +132,19 @@ fn a_certificate_with_the_name_of_a_user_gets_no_will_past_the_rules_of_that_use
 }
 
 #[tokio::test]
+async fn a_client_logs_in_again_if_an_earlier_file_gains_its_name() {
+    let mut node = Node::new(None);
+    node.files.config.providers.reverse();
+    node.access = node.files.open();
+    node.set("bob", "b", None);
+    let bob = node.connect("bob", "b").await.unwrap();
+    assert!(node.access.permissions(&bob).may_connect());
+    node.files.write("users", &format!("bob:{}\n", hash_password(b"other", HashCost::minimal()).unwrap()));
+    node.access.reload().unwrap();
+    assert!(!node.access.permissions(&bob).may_connect());
+}
+
+#[tokio::test]
 async fn a_client_from_the_file_follows_its_user_into_the_cluster() {
     let node = Node::new(None);
     let ann = node.connect("ann", "file").await.unwrap();
