@@ -143,6 +143,18 @@ fn lenient_defaults(config: &NodeConfig) -> Vec<String> {
                 .to_owned(),
         );
     }
+    let renames_ids = config
+        .mqtt_service
+        .server
+        .listeners()
+        .any(|it| it.enable && it.auth.user_is_client_id.unwrap_or(auth.user_is_client_id));
+    if renames_ids && !auth.renamed_users.is_empty() {
+        warnings.push(
+            "with userIsClientId, a renamed user gets a new client ID and a new session (auth.renamedUsers); let each \
+             device receive its queue before it switches"
+                .to_owned(),
+        );
+    }
     let users = auth.users_file.as_deref().and_then(|file| Users::read(file).ok());
     for rename in
         auth.renamed_users.iter().filter(|it| users.as_ref().is_some_and(|users| users.hash(&it.old).is_some()))
