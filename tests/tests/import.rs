@@ -142,7 +142,7 @@ fn a_session_keeps_its_username_unless_only_an_anonymous_listener_fits() -> io::
         (Some(shared), "ann", true),
         (Some(shared), "unchecked", false),
         (Some(open), "ann", false),
-        (Some(8883), "ann", true),
+        (Some(8883), "of-disabled-listener", true),
         (None, "ann", true),
         (None, "unchecked", false),
     ];

@@ -214,10 +214,13 @@ impl Nodes {
         self.node.owner_for_import(id, &if is_trusted { named } else { ByteString::new() })
     }
 
-    /// Returns the names of the listeners with a port, or of all if there is none.
+    /// Returns the names of the listeners with a port, or of all if it is unknown.
     fn listeners_at(&self, port: Option<u16>) -> Vec<&str> {
-        let is_known = self.ports.iter().any(|(_, own)| Some(*own) == port);
-        self.ports.iter().filter(|(_, own)| !is_known || Some(*own) == port).map(|(name, _)| name.as_str()).collect()
+        self.ports
+            .iter()
+            .filter(|(_, own)| port.is_none_or(|port| port == *own))
+            .map(|(name, _)| name.as_str())
+            .collect()
     }
 }
 

@@ -232,12 +232,12 @@ impl Access {
     }
 
     /// Returns whether an imported session belongs to the user whose name another broker has stored with it, rather
-    /// than to an anonymous client. Its client has used one of `listeners`. If the name `is_doubtful`, the client may
-    /// have sent none.
+    /// than to an anonymous client. Its client has used one of `listeners`, or else one that this node lacks. If the
+    /// name `is_doubtful`, the client may have sent none.
     #[must_use]
     pub fn trusts_imported_name(&self, client: &Principal, listeners: &[&str], is_doubtful: bool) -> bool {
-        let all = listeners.iter().map(|name| self.at(name)).chain(listeners.is_empty().then_some(self));
-        let (checking, ignoring): (Vec<_>, Vec<_>) = all.partition(|it| it.names_clients());
+        let (checking, ignoring): (Vec<_>, Vec<_>) =
+            listeners.iter().map(|name| self.at(name)).partition(|it| it.names_clients());
         let mut standings = checking.iter().flat_map(|it| &it.providers).map(|(_, provider)| provider.standing(client));
         let is_checked = ignoring.is_empty() || standings.any(|standing| !matches!(standing, Standing::Unknown));
         // An anonymous session suits either client, provided that the user can take it over.
