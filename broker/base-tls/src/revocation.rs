@@ -110,8 +110,8 @@ impl RevocationLists {
         issuer.is_some_and(|issuer| issuer.lists.iter().any(|list| list.has(certificate)))
     }
 
-    /// Checks that a list signed with the issuer's key covers the certificate, and that none in force revokes it. A list
-    /// whose signature can't be verified may revoke the certificate, but doesn't vouch for it.
+    /// Checks that a list signed with the issuer's key covers the certificate, and that none in force revokes it. A
+    /// list whose signature can't be verified may revoke the certificate, but doesn't vouch for it.
     pub(crate) fn check(
         &self,
         certificate: &X509Certificate<'_>,
