@@ -89,7 +89,7 @@ async fn sessions_without_a_user_stay_with_the_listener_that_accepts_such_client
     // A client at this listener could take over the sessions without a user name anyway.
     let ann = enter(&access, "guests", &connect(Some("ann"), "a", THERE)).await.unwrap();
     assert!(access.may_adopt_anonymous(&ann));
-    let alone = node.open();
+    let alone = Access::open(AccessConfig { anonymous: Anonymous::Never, ..node.config.clone() }).unwrap();
     let ann = enter(&alone, "tcpListener", &connect(Some("ann"), "a", THERE)).await.unwrap();
     assert!(alone.may_adopt_anonymous(&ann));
 }
