@@ -1,29 +1,32 @@
 //! Applies revocation lists to the trusted certificates themselves. rustls treats each of them as a root, so it never
 //! checks an intermediate CA that is in the trust file.
 
+use crate::legacy::check_validity;
+use crate::names::canonical;
 use crate::revocation::{RevocationLists, Role};
 use crate::signatures::Signature;
 use rustls::CertificateError;
+use rustls::pki_types::UnixTime;
 use std::collections::HashMap;
 use x509_parser::prelude::{ParsedExtension, X509Certificate};
 
 /// The trusted certificates of a listener, indexed by subject.
 pub(crate) struct Hierarchy<'a> {
     certificates: &'a [X509Certificate<'a>],
-    by_subject: HashMap<&'a [u8], Vec<usize>>,
+    by_subject: HashMap<String, Vec<usize>>,
 }
 
 impl<'a> Hierarchy<'a> {
     pub(crate) fn new(certificates: &'a [X509Certificate<'a>]) -> Self {
         let mut by_subject = HashMap::<_, Vec<_>>::new();
         for (index, certificate) in certificates.iter().enumerate() {
-            by_subject.entry(certificate.subject().as_raw()).or_default().push(index);
+            by_subject.entry(canonical(certificate.subject())).or_default().push(index);
         }
         Self { certificates, by_subject }
     }
 
-    /// Returns for each certificate whether it is revoked, or descends only from revoked ones.
-    pub(crate) fn revoked(&self, lists: &RevocationLists) -> Vec<bool> {
+    /// Returns for each certificate whether it is revoked, or descends only from revoked and expired ones.
+    pub(crate) fn revoked(&self, lists: &RevocationLists, now: UnixTime) -> Vec<bool> {
         let mut revoked: Vec<_> = self.certificates.iter().map(|it| self.is_listed(it, lists)).collect();
         loop {
             let is_orphan = |(index, certificate): &(usize, &X509Certificate<'_>)| {
@@ -31,8 +34,11 @@ impl<'a> Hierarchy<'a> {
                 if revoked[*index] || !self.named_issuers(certificate).any(|issuer| revoked[issuer]) {
                     return false;
                 }
-                let mut issuers = self.issuers(certificate).peekable();
-                issuers.peek().is_some() && issuers.all(|issuer| revoked[issuer])
+                let (gone, others): (Vec<_>, Vec<_>) = self.issuers(certificate).partition(|issuer| revoked[*issuer]);
+                !gone.is_empty()
+                    && others
+                        .iter()
+                        .all(|it| check_validity(&self.certificates[*it], now) == Err(CertificateError::Expired))
             };
             match self.certificates.iter().enumerate().find(is_orphan) {
                 Some((index, _)) => revoked[index] = true,
@@ -66,7 +72,7 @@ impl<'a> Hierarchy<'a> {
     }
 
     fn named_issuers(&self, certificate: &X509Certificate<'_>) -> impl Iterator<Item = usize> {
-        self.by_subject.get(certificate.issuer().as_raw()).into_iter().flatten().copied()
+        self.by_subject.get(&canonical(certificate.issuer())).into_iter().flatten().copied()
     }
 
     /// Iterates over the indexes of the certificates that have signed this one.

@@ -1,12 +1,12 @@
 //! Checks client certificates as OpenSSL does, where rustls is stricter or more lenient.
 
 use crate::authorities::Hierarchy;
-use crate::legacy::{Version1, check_validity, parse};
-use crate::limits::{Chain, Limits, is_self_issued};
+use crate::legacy::{Version1, parse};
+use crate::limits::Limits;
 use crate::revocation::{ListExpiry, RevocationLists, Role};
 use rustls::client::danger::HandshakeSignatureValid;
 use rustls::crypto::{self, WebPkiSupportedAlgorithms, ring};
-use rustls::pki_types::{CertificateDer, TrustAnchor, UnixTime};
+use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::{
     CertificateError, DigitallySignedStruct, DistinguishedName, Error, OtherError, RootCertStore, SignatureScheme,
@@ -15,7 +15,7 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 use webpki::{EndEntityCert, KeyUsage, VerifiedPath};
-use x509_parser::prelude::{X509Certificate, X509Version};
+use x509_parser::prelude::X509Certificate;
 
 /// Which clients a listener admits, besides those with a valid X.509 version 3 certificate.
 #[derive(Clone, Copy, Debug, Default)]
@@ -60,12 +60,12 @@ impl TrustedClients {
             let parsed: Option<Vec<_>> = authorities.iter().map(|der| parse(der)).collect();
             let parsed = parsed.ok_or(CertificateError::BadEncoding)?;
             let hierarchy = Hierarchy::new(&parsed);
-            (revoked, unchecked) = (hierarchy.revoked(&lists), hierarchy.unchecked(&lists));
+            (revoked, unchecked) = (hierarchy.revoked(&lists, UnixTime::now()), hierarchy.unchecked(&lists));
             let gone = parsed.iter().zip(&revoked).filter(|(_, is_revoked)| **is_revoked);
             withdrawn.extend(gone.map(|(certificate, _)| certificate.subject().as_raw().to_vec()));
         }
         let (subjects, algorithms) = (anchors.subjects(), ring::default_provider().signature_verification_algorithms);
-        let (limits, removed) = (Limits::new(&authorities), Vec::new());
+        let (limits, removed) = (Limits::new(&authorities, &revoked), Vec::new());
         Ok(Self {
             authorities,
             anchors,
@@ -157,44 +157,24 @@ impl TrustedClients {
             // A reissued CA has an equal anchor, so only the address identifies the certificate.
             let index = anchors.iter().position(|anchor| std::ptr::eq(anchor, path.anchor()));
             let index = index.ok_or(webpki::Error::UnknownIssuer)?;
-            self.check_limits(path, index, now)?;
-            self.check_revocation(path, index)
+            let chain = [&**path.end_entity()].into_iter().chain(path.intermediate_certificates());
+            let chain: Vec<_> = chain.map(webpki::Cert::der).collect();
+            let chain: Vec<_> =
+                chain.iter().map(|der| parse(der)).collect::<Option<_>>().ok_or(webpki::Error::BadDer)?;
+            self.check_revocation(&chain, index)?;
+            self.limits.allow(index, &chain, now).then_some(()).ok_or(webpki::Error::CertDistrusted)
         };
         certificate.verify_for_usage(algorithms, anchors, intermediates, now, usage, None, Some(&check)).map(drop)
     }
 
-    /// Checks the limits that webpki ignores, on a path to the trusted certificate `index`.
-    fn check_limits(&self, path: &VerifiedPath<'_>, index: usize, now: UnixTime) -> Result<(), webpki::Error> {
-        let sent: Vec<_> = path.intermediate_certificates().map(webpki::Cert::der).collect();
-        let parsed: Vec<_> = sent.iter().map(|der| parse(der)).collect::<Option<_>>().ok_or(webpki::Error::BadDer)?;
-        if !parsed.iter().all(|it| may_sign(it, now)) {
-            return Err(webpki::Error::EndEntityUsedAsCa);
-        }
-        // webpki checks the constraints of a higher CA if the path's own anchor has them.
-        let meets_constraints = |authority: usize| {
-            let name_constraints = self.anchors.roots[authority].name_constraints.clone();
-            name_constraints.is_none() || authority == index || {
-                let anchor = [TrustAnchor { name_constraints, ..path.anchor().clone() }];
-                let (algorithms, usage) = (self.algorithms.all, KeyUsage::client_auth());
-                path.end_entity().verify_for_usage(algorithms, &anchor, &sent, now, usage, None, None).is_ok()
-            }
-        };
-        let authorities = parsed.iter().filter(|it| !is_self_issued(it)).count();
-        let chain = Chain { authorities, meets_constraints: &meets_constraints, now };
-        self.limits.allow(index, &chain).then_some(()).ok_or(webpki::Error::CertDistrusted)
-    }
-
-    /// Checks the revocation status of every certificate on a path to the trusted certificate `index`.
-    fn check_revocation(&self, path: &VerifiedPath<'_>, index: usize) -> Result<(), webpki::Error> {
+    /// Checks the revocation status of every certificate in a chain that leads to the trusted certificate `index`.
+    fn check_revocation(&self, chain: &[X509Certificate<'_>], index: usize) -> Result<(), webpki::Error> {
         if self.lists.is_empty() {
             return Ok(());
         }
         if self.revoked[index] {
             return Err(webpki::Error::CertRevoked);
         }
-        let chain = [&**path.end_entity()].into_iter().chain(path.intermediate_certificates());
-        let chain: Vec<_> = chain.map(webpki::Cert::der).collect();
-        let chain: Vec<_> = chain.iter().map(|der| parse(der)).collect::<Option<_>>().ok_or(webpki::Error::BadDer)?;
         let anchor = parse(&self.authorities[index]).ok_or(webpki::Error::BadDer)?;
         for (depth, certificate) in chain.iter().enumerate() {
             let issuer = chain.get(depth + 1);
@@ -214,11 +194,10 @@ impl TrustedClients {
     /// Checks that a trusted CA has signed the certificate directly and within its limits, and that neither is revoked.
     fn verify_version_1(&self, old: &Version1<'_>, now: UnixTime) -> Result<(), CertificateError> {
         old.check(now)?;
-        // Name constraints are about alternative names too, which this certificate can't have.
-        let meets_constraints = |authority: usize| self.anchors.roots[authority].name_constraints.is_none();
-        let chain = Chain { authorities: 0, meets_constraints: &meets_constraints, now };
+        let is_allowed = |index| self.limits.allow(index, std::slice::from_ref(old.certificate()), now);
         let authorities = self.authorities.iter().enumerate().filter_map(|(index, der)| Some((index, parse(der)?)));
-        let signers = authorities.filter(|(index, it)| old.is_signed_by(it) && self.limits.allow(*index, &chain));
+        let signers =
+            authorities.filter(|(index, it)| old.is_signed_by(it) && (self.revoked[*index] || is_allowed(*index)));
         let signers = signers.map(|(index, it)| (it, self.revoked[index]));
         match signers.min_by_key(|(_, is_revoked)| *is_revoked) {
             None => Err(CertificateError::UnknownIssuer),
@@ -227,34 +206,6 @@ impl TrustedClients {
             Some((authority, _)) => self.lists.check(old.certificate(), Role::Client, authority.public_key()),
         }
     }
-
-    /// Refuses a certificate whose issuer is a trusted certificate that may not sign any: an expired one, or that of a
-    /// device. rustls takes each trusted certificate for an authority.
-    fn check_issuer(&self, der: &CertificateDer<'_>, now: UnixTime) -> Result<(), CertificateError> {
-        let certificate = parse(der).ok_or(CertificateError::BadEncoding)?;
-        let issuer = certificate.issuer().as_raw();
-        let mentions = |der: &&CertificateDer<'_>| der.windows(issuer.len().max(1)).any(|part| part == issuer);
-        let named = self.authorities.iter().filter(mentions).filter_map(|der| parse(der));
-        let (fit, unfit): (Vec<_>, Vec<_>) =
-            named.filter(|it| it.subject().as_raw() == issuer).partition(|it| may_sign(it, now));
-        let has_signed =
-            |authority: &X509Certificate<'_>| certificate.verify_signature(Some(authority.public_key())).is_ok();
-        // A device whose own certificate is trusted needs no authority.
-        let is_fine = unfit.is_empty() || self.authorities.contains(der) || fit.iter().any(has_signed);
-        if is_fine { Ok(()) } else { Err(CertificateError::UnknownIssuer) }
-    }
-}
-
-/// Returns whether a trusted certificate is an authority now, by the rules of OpenSSL's `X509_check_ca`.
-fn may_sign(certificate: &X509Certificate<'_>, now: UnixTime) -> bool {
-    let signs = certificate.key_usage().ok().flatten().map(|usage| usage.value.key_cert_sign());
-    let is_authority = match certificate.basic_constraints().ok().flatten() {
-        Some(constraints) => constraints.value.ca,
-        None => {
-            signs.is_some() || certificate.version() == X509Version::V1 && certificate.subject() == certificate.issuer()
-        }
-    };
-    is_authority && signs != Some(false) && check_validity(certificate, now).is_ok()
 }
 
 /// Returns whether the key of a certificate may prove the identity of a client. rustls ignores `keyUsage`.
@@ -299,7 +250,6 @@ impl ClientCertVerifier for TrustedClients {
             Some(old) => self.verify_version_1(&old, now)?,
             None => self.verify_version_3(certificate, intermediates, now).map_err(certificate_error)?,
         }
-        [certificate].into_iter().chain(intermediates).try_for_each(|der| self.check_issuer(der, now))?;
         if !parse(certificate).is_some_and(|certificate| may_log_in(&certificate)) {
             return Err(CertificateError::InvalidPurpose.into());
         }

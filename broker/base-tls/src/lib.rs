@@ -8,6 +8,7 @@ mod authorities;
 mod clients;
 mod legacy;
 mod limits;
+mod names;
 mod revocation;
 mod servers;
 mod signatures;

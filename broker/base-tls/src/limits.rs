@@ -3,69 +3,88 @@
 
 use crate::authorities::Hierarchy;
 use crate::legacy::{check_validity, parse};
+use crate::names::{is_self_issued, meets_constraints};
 use rustls::pki_types::{CertificateDer, UnixTime};
-use x509_parser::prelude::X509Certificate;
+use x509_parser::prelude::{X509Certificate, X509Version};
 
-/// The limits of each trusted certificate of a listener, in the order of the trust file.
+/// The trusted certificates of a listener, in the order of the trust file.
 #[derive(Debug)]
 pub(crate) struct Limits(Vec<Authority>);
 
 #[derive(Debug)]
 struct Authority {
     der: CertificateDer<'static>,
-    /// Indexes of the other trusted certificates that have issued this one.
+    is_revoked: bool,
+    /// Indexes of the trusted certificates that have issued this one; none for a root.
     issuers: Vec<usize>,
 }
 
-/// The part of a client's chain below a trusted certificate.
-pub(crate) struct Chain<'a> {
-    /// Number of CAs in it that count toward a path length.
-    pub(crate) authorities: usize,
-    /// Returns whether it meets the name constraints of the trusted certificate with this index.
-    pub(crate) meets_constraints: &'a dyn Fn(usize) -> bool,
-    pub(crate) now: UnixTime,
-}
-
 impl Limits {
-    pub(crate) fn new(trusted: &[CertificateDer<'static>]) -> Self {
+    /// `revoked` tells which of the `trusted` certificates are revoked.
+    pub(crate) fn new(trusted: &[CertificateDer<'static>], revoked: &[bool]) -> Self {
+        let authority = |(der, is_revoked): (&CertificateDer<'static>, &bool)| Authority {
+            der: der.clone(),
+            is_revoked: *is_revoked,
+            issuers: Vec::new(),
+        };
+        let mut all: Vec<_> = trusted.iter().zip(revoked).map(authority).collect();
         let (indexes, parsed): (Vec<_>, Vec<_>) =
             trusted.iter().enumerate().filter_map(|(index, der)| Some((index, parse(der)?))).unzip();
-        let mut all: Vec<_> = trusted.iter().map(|der| Authority { der: der.clone(), issuers: Vec::new() }).collect();
         let hierarchy = Hierarchy::new(&parsed);
-        for (&index, certificate) in indexes.iter().zip(&parsed).filter(|(_, it)| !is_self_issued(it)) {
-            all[index].issuers = hierarchy.issuers(certificate).map(|issuer| indexes[issuer]).collect();
+        for (&index, certificate) in indexes.iter().zip(&parsed) {
+            let issuers: Vec<_> = hierarchy.issuers(certificate).map(|issuer| indexes[issuer]).collect();
+            if !issuers.contains(&index) {
+                all[index].issuers = issuers;
+            }
         }
         Self(all)
     }
 
-    /// Returns whether the trusted certificate `anchor` allows a chain, and so does one line of its trusted issuers.
-    pub(crate) fn allow(&self, anchor: usize, chain: &Chain<'_>) -> bool {
-        self.allow_through(anchor, &[], chain)
+    /// Returns whether the trusted certificate `anchor` allows a chain, and so does one line of its trusted issuers
+    /// that are not revoked. `chain` has the client's certificate, followed by the CAs below `anchor`.
+    pub(crate) fn allow<'a>(&'a self, anchor: usize, chain: &[X509Certificate<'a>], now: UnixTime) -> bool {
+        let Some((client, sent)) = chain.split_first() else { return false };
+        let signs = |authority: &X509Certificate<'_>| may_sign(authority, now);
+        // A device whose own certificate is trusted needs no CA.
+        let is_trusted = || self.0.iter().any(|it| *it.der == *client.as_raw());
+        sent.iter().all(signs)
+            && (parse(&self.0[anchor].der).is_none_or(|it| signs(&it)) || is_trusted())
+            && self.allow_through(anchor, chain, now)
     }
 
-    /// `below` has the trusted certificates between `index` and the chain.
-    fn allow_through(&self, index: usize, below: &[usize], chain: &Chain<'_>) -> bool {
-        let Authority { der, issuers } = &self.0[index];
-        let is_allowed = parse(der).is_none_or(|it| may_vouch(&it, chain.authorities + below.len(), chain.now));
+    fn allow_through<'a>(&'a self, index: usize, chain: &[X509Certificate<'a>], now: UnixTime) -> bool {
+        let Authority { der, issuers, .. } = &self.0[index];
+        let Some(authority) = parse(der) else { return true };
+        if !may_vouch(&authority, chain, now) {
+            return false;
+        }
+        let chain = [chain, &[authority]].concat();
         // CAs that have signed each other form a cycle.
-        let below = [below, &[index]].concat();
-        let mut above = issuers.iter().filter(|issuer| !below.contains(issuer)).peekable();
-        is_allowed
-            && (chain.meets_constraints)(index)
-            && (above.peek().is_none() || above.any(|issuer| self.allow_through(*issuer, &below, chain)))
+        let is_new = |issuer: &&usize| chain.iter().skip(1).all(|it| *it.as_raw() != *self.0[**issuer].der);
+        let mut above = issuers.iter().filter(is_new).peekable();
+        above.peek().is_none()
+            || above.any(|issuer| !self.0[*issuer].is_revoked && self.allow_through(*issuer, &chain, now))
     }
 }
 
-/// Returns whether a certificate names itself as its issuer, as a root does, or the new key of a CA.
-pub(crate) fn is_self_issued(certificate: &X509Certificate<'_>) -> bool {
-    certificate.subject() == certificate.issuer()
+/// Returns whether a certificate is a CA now, by the rules of OpenSSL's `X509_check_ca`.
+fn may_sign(certificate: &X509Certificate<'_>, now: UnixTime) -> bool {
+    let signs = certificate.key_usage().ok().flatten().map(|usage| usage.value.key_cert_sign());
+    let is_authority = match certificate.basic_constraints().ok().flatten() {
+        Some(constraints) => constraints.value.ca,
+        None => signs.is_some() || certificate.version() == X509Version::V1 && is_self_issued(certificate),
+    };
+    is_authority && signs != Some(false) && check_validity(certificate, now).is_ok()
 }
 
-/// Returns whether a CA may now vouch for clients through this number of other CAs.
-fn may_vouch(authority: &X509Certificate<'_>, below: usize, now: UnixTime) -> bool {
+/// Returns whether a CA may now vouch for the client at the start of a chain.
+fn may_vouch(authority: &X509Certificate<'_>, chain: &[X509Certificate<'_>], now: UnixTime) -> bool {
     let purposes = authority.extended_key_usage().ok().flatten();
     let longest = authority.basic_constraints().ok().flatten().and_then(|it| it.value.path_len_constraint);
+    // The new key of a CA counts for neither limit (RFC 5280 §6.1).
+    let between = || chain.iter().skip(1).filter(|it| !is_self_issued(it));
     check_validity(authority, now).is_ok()
         && purposes.is_none_or(|it| it.value.client_auth || it.value.any)
-        && longest.is_none_or(|longest| below <= longest as usize)
+        && longest.is_none_or(|longest| between().count() <= longest as usize)
+        && chain.iter().take(1).chain(between()).all(|it| meets_constraints(it, authority))
 }

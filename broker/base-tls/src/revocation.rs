@@ -4,6 +4,7 @@
 //! verifies its signature in every handshake. This module uses the newest lists of the issuer's key, and verifies each
 //! signature once.
 
+use crate::names::canonical;
 use crate::signatures::Signature;
 use rustls::CertificateError;
 use rustls::pki_types::CertificateRevocationListDer;
@@ -39,7 +40,7 @@ pub struct ListExpiry {
 /// The revocation lists of a listener.
 #[derive(Debug, Default)]
 pub struct RevocationLists {
-    by_issuer: HashMap<Vec<u8>, IssuerLists>,
+    by_issuer: HashMap<String, IssuerLists>,
     first_expiry: Option<ListExpiry>,
 }
 
@@ -106,7 +107,7 @@ impl RevocationLists {
 
     /// Returns whether any list with the issuer's name has the certificate's serial number. Verifies no signature.
     pub(crate) fn mention(&self, certificate: &X509Certificate<'_>) -> bool {
-        let issuer = self.by_issuer.get(certificate.issuer().as_raw());
+        let issuer = self.by_issuer.get(&canonical(certificate.issuer()));
         issuer.is_some_and(|issuer| issuer.lists.iter().any(|list| list.has(certificate)))
     }
 
@@ -118,7 +119,7 @@ impl RevocationLists {
         role: Role,
         issuer_key: &SubjectPublicKeyInfo<'_>,
     ) -> Result<(), CertificateError> {
-        let issuer = self.by_issuer.get(certificate.issuer().as_raw());
+        let issuer = self.by_issuer.get(&canonical(certificate.issuer()));
         let lists = issuer.ok_or(CertificateError::UnknownRevocationStatus)?.in_force(issuer_key);
         let covering = || lists.iter().filter(|(list, _)| list.covers(certificate, role));
         if covering().any(|(list, _)| list.has(certificate)) {
@@ -152,8 +153,8 @@ impl IssuerLists {
 }
 
 impl List {
-    /// Returns the encoded name of the issuer, and the list.
-    fn parse(der: CertificateRevocationListDer<'static>) -> Result<(Vec<u8>, Self), webpki::Error> {
+    /// Returns the canonical name of the issuer, and the list.
+    fn parse(der: CertificateRevocationListDer<'static>) -> Result<(String, Self), webpki::Error> {
         // webpki rejects what this module can't interpret: delta lists, indirect lists and unknown critical extensions.
         let entries = BorrowedCertRevocationList::from_der(&der)?;
         let serials = entries.into_iter().map(|entry| Ok(significant(entry?.serial_number).into()));
@@ -180,7 +181,7 @@ impl List {
         }
         let (number, issued) = (list.crl_number().cloned(), list.last_update().timestamp());
         let at = list.next_update().map_or(i64::MAX, |time| time.timestamp());
-        let (issuer, expiry) = (list.issuer().as_raw().to_vec(), ListExpiry { issuer: list.issuer().to_string(), at });
+        let (issuer, expiry) = (canonical(list.issuer()), ListExpiry { issuer: list.issuer().to_string(), at });
         Ok((issuer, Self { der, serials, scope, key_id, number, issued, expiry }))
     }
 

@@ -1,12 +1,17 @@
 //! Tells a wrong signature from one that ring can't verify. The operator supplies the trusted CAs and the revocation
 //! lists, so an unsupported algorithm must not free a client from their limits.
 
+use std::ops::RangeInclusive;
 use x509_parser::oid_registry::OID_PKCS1_RSASSAPSS;
 use x509_parser::prelude::{AlgorithmIdentifier, SubjectPublicKeyInfo, X509Error};
 use x509_parser::public_key::PublicKey;
 
-/// Smallest RSA key that ring supports, in bits.
-const RSA_BITS_MIN: usize = 2048;
+/// Sizes of the RSA keys that ring supports.
+const RSA_BITS: RangeInclusive<usize> = 2048..=8192;
+/// First byte of the only encoding of EC keys that ring supports.
+const UNCOMPRESSED: u8 = 4;
+/// The [`family`] of the SHA-3 signatures for all types of keys.
+const NIST: [u64; 4] = [2, 16, 840, 1];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Signature {
@@ -24,11 +29,16 @@ impl Signature {
         key: &SubjectPublicKeyInfo<'_>,
     ) -> Self {
         let Err(error) = result else { return Self::Valid };
-        // x509-parser reports these as wrong signatures (`verify_signature`). It knows only one salt length for PSS.
+        // x509-parser reports some of these as wrong signatures (`verify_signature`). It knows only one salt length for PSS.
         let is_unsupported = *error == X509Error::SignatureUnsupportedAlgorithm
             || algorithm.algorithm == OID_PKCS1_RSASSAPSS
-            || matches!(key.parsed(), Ok(PublicKey::RSA(key)) if key.key_size() < RSA_BITS_MIN);
-        if is_unsupported && family(algorithm) == family(&key.algorithm) { Self::Unverifiable } else { Self::Invalid }
+            || match key.parsed() {
+                Ok(PublicKey::RSA(key)) => !RSA_BITS.contains(&key.key_size()),
+                Ok(PublicKey::EC(point)) => point.data().first() != Some(&UNCOMPRESSED),
+                _ => false,
+            };
+        let fits_key = [family(&key.algorithm), NIST.to_vec()].contains(&family(algorithm));
+        if is_unsupported && fits_key { Self::Unverifiable } else { Self::Invalid }
     }
 }
 

@@ -8,7 +8,8 @@ use base_tls::{ClientPolicy, RevocationLists, TrustedClients};
 use pki::{Kind, Party, accepts, verifier};
 use rcgen::{
     BasicConstraints, CertificateParams, CrlDistributionPoint, CrlIssuingDistributionPoint, CrlScope,
-    ExtendedKeyUsagePurpose, GeneralSubtree, IsCa, KeyPair, KeyUsagePurpose, NameConstraints, date_time_ymd,
+    DistinguishedName, DnType, ExtendedKeyUsagePurpose, GeneralSubtree, IsCa, KeyPair, KeyUsagePurpose,
+    NameConstraints, SanType, date_time_ymd,
 };
 use rustls::pki_types::UnixTime;
 
@@ -43,9 +44,11 @@ fn an_expired_certificate_does_not_stand_in_for_its_revoked_successor() {
         params.not_after = date_time_ymd(2020, 1, 1);
         *key = KeyPair::from_pem(&factory.signer.key().serialize_pem()).unwrap();
     });
-    for device in [device, Party::new("device", 3, Kind::Version1Client, Some(&factory))] {
-        let lists = |revoked| [factory.list(1, []), root.list(1, [revoked])];
-        let accepted = |revoked| accepts(&verifier(&[&root, &expired, &factory], &lists(revoked)), &device, &[]);
+    let line = Party::new("line", 5, Kind::Authority, Some(&factory));
+    let of_line = Party::new("device", 3, Kind::Client, Some(&line));
+    for device in [device, Party::new("device", 3, Kind::Version1Client, Some(&factory)), of_line] {
+        let lists = |revoked| [line.list(1, []), factory.list(1, []), root.list(1, [revoked])];
+        let accepted = |revoked| accepts(&verifier(&[&root, &expired, &factory, &line], &lists(revoked)), &device, &[]);
         assert_eq!([9, factory.serial].map(accepted), [true, false]);
     }
 }
@@ -90,6 +93,33 @@ fn the_limits_of_all_trusted_cas_in_its_chain_apply_to_a_client() {
     }
     assert!(!accepted(one_below, nothing));
     assert!(!accepted(nothing, |it| it.is_ca = IsCa::Ca(BasicConstraints::Constrained(0))));
+}
+
+#[test]
+fn the_constraints_of_a_root_on_email_addresses_and_subjects_apply_through_a_renewed_key() {
+    let mut other = DistinguishedName::new();
+    other.push(DnType::CommonName, "excluded");
+    let constraints = NameConstraints {
+        permitted_subtrees: vec![GeneralSubtree::Rfc822Name("a.example".to_owned())],
+        excluded_subtrees: vec![GeneralSubtree::DirectoryName(other)],
+    };
+    let root = Party::with("root", 1, Kind::Authority, None, |it, _| it.name_constraints = Some(constraints));
+    let factory = Party::new("factory", 2, Kind::Authority, Some(&root));
+    let renewed = Party::new("factory", 3, Kind::Authority, Some(&factory));
+    let accepted = |(name, email): (&str, &str)| {
+        let names = vec![SanType::Rfc822Name(email.try_into().unwrap())];
+        let device = Party::with(name, 4, Kind::Client, Some(&renewed), |it, _| it.subject_alt_names = names);
+        accepts(&verifier(&[&root, &factory, &renewed], &[]), &device, &[])
+    };
+    let devices = [("device", "d@a.example"), ("device", "d@b.example"), ("Excluded", "d@a.example")];
+    assert_eq!(devices.map(accepted), [true, false, false]);
+}
+
+#[test]
+fn an_unused_certificate_from_an_expired_root_does_not_refuse_a_client() {
+    let old = Party::with("old", 1, Kind::Authority, None, |it, _| it.not_after = date_time_ymd(2020, 1, 1));
+    let (new, cross) = (Party::new("new", 2, Kind::Authority, None), Party::new("new", 3, Kind::Authority, Some(&old)));
+    assert!(accepts(&verifier(&[&old, &new], &[]), &Party::new("device", 4, Kind::Client, Some(&new)), &[cross.der]));
 }
 
 #[test]

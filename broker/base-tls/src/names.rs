@@ -1,0 +1,104 @@
+//! Compares the names in certificates. webpki compares subjects byte by byte, and fails every name constraint except
+//! those on DNS names and IP addresses.
+
+use x509_parser::prelude::{GeneralName, GeneralSubtree, RelativeDistinguishedName, X509Certificate, X509Name};
+
+/// Returns a form of a name that doesn't depend on its case or string types, which can change when a CA is reissued.
+pub(crate) fn canonical(name: &X509Name<'_>) -> String {
+    name.to_string().to_lowercase()
+}
+
+/// Returns whether a certificate names itself as its issuer, as a root does, or the new key of a CA.
+pub(crate) fn is_self_issued(certificate: &X509Certificate<'_>) -> bool {
+    canonical(certificate.subject()) == canonical(certificate.issuer())
+}
+
+/// Returns whether all names of a certificate meet the name constraints of a CA (RFC 5280 §4.2.1.10).
+pub(crate) fn meets_constraints(certificate: &X509Certificate<'_>, authority: &X509Certificate<'_>) -> bool {
+    let constraints = match authority.name_constraints() {
+        Ok(Some(constraints)) => constraints.value,
+        Ok(None) => return true,
+        Err(_) => return false,
+    };
+    let Ok(alternatives) = certificate.subject_alternative_name() else { return false };
+    let subject = certificate.subject();
+    let mut names: Vec<_> = alternatives.iter().flat_map(|it| it.value.general_names.iter().cloned()).collect();
+    names.extend(subject.iter_email().filter_map(|it| it.as_str().ok()).map(GeneralName::RFC822Name));
+    names.extend(subject.iter().next().map(|_| GeneralName::DirectoryName(subject.clone())));
+    names.iter().all(|name| {
+        let permitted = compare(name, constraints.permitted_subtrees.as_deref());
+        let excluded = compare(name, constraints.excluded_subtrees.as_deref());
+        (permitted.is_empty() || permitted.contains(&Some(true))) && excluded.iter().all(|it| *it == Some(false))
+    })
+}
+
+/// Calls [`is_within`] for each subtree that has the type of a name.
+fn compare(name: &GeneralName<'_>, subtrees: Option<&[GeneralSubtree<'_>]>) -> Vec<Option<bool>> {
+    let has_type = |base: &&GeneralName<'_>| match (name, base) {
+        (GeneralName::OtherName(kind, _), GeneralName::OtherName(of_base, _)) => kind == of_base,
+        (GeneralName::Invalid(..), _) => true,
+        _ => std::mem::discriminant(name) == std::mem::discriminant(*base),
+    };
+    subtrees.into_iter().flatten().map(|it| &it.base).filter(has_type).map(|base| is_within(name, base)).collect()
+}
+
+/// Returns whether a name is in the subtree `base`, or `None` if that can't be decided.
+fn is_within(name: &GeneralName<'_>, base: &GeneralName<'_>) -> Option<bool> {
+    Some(match (name, base) {
+        (GeneralName::DNSName(name), GeneralName::DNSName(base)) => {
+            base.is_empty() || is_host(name, base) || is_host(name, &format!(".{base}"))
+        }
+        (GeneralName::RFC822Name(name), GeneralName::RFC822Name(base)) => {
+            let (mailbox, host) = name.rsplit_once('@')?;
+            base.rsplit_once('@')
+                .map_or_else(|| is_host(host, base), |(own, base)| own == mailbox && is_host(host, base))
+        }
+        (GeneralName::URI(name), GeneralName::URI(base)) => {
+            let authority = name.split_once("://")?.1.split(['/', '?', '#']).next()?;
+            is_host(authority.rsplit('@').next()?.split(':').next()?, base)
+        }
+        (GeneralName::IPAddress(name), GeneralName::IPAddress(base)) => {
+            let (network, mask) = base.split_at(base.len() / 2);
+            name.len() == mask.len()
+                && name.iter().zip(network).zip(mask).all(|((own, network), mask)| (own ^ network) & mask == 0)
+        }
+        (GeneralName::DirectoryName(name), GeneralName::DirectoryName(base)) => {
+            let text = |part: &RelativeDistinguishedName<'_>| canonical(&X509Name::new(vec![part.clone()], &[]));
+            name.iter().take(base.iter().count()).map(text).eq(base.iter().map(text))
+        }
+        _ => return None,
+    })
+}
+
+/// Returns whether a host is `base`, or below it if `base` begins with a dot.
+fn is_host(host: &str, base: &str) -> bool {
+    let (host, base) = (host.to_ascii_lowercase(), base.to_ascii_lowercase());
+    if base.starts_with('.') { host.ends_with(&base) } else { host == base }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use GeneralName::{DNSName, IPAddress, RFC822Name, URI};
+
+    #[test]
+    fn each_type_of_name_is_compared_with_its_subtree() {
+        for (name, base, wanted) in [
+            (DNSName("Dev.a.example"), DNSName("a.example"), Some(true)),
+            (DNSName("a.example"), DNSName("a.example"), Some(true)),
+            (DNSName("aa.example"), DNSName("a.example"), Some(false)),
+            (DNSName("a.example"), DNSName(".a.example"), Some(false)),
+            (RFC822Name("ann@a.example"), RFC822Name("a.example"), Some(true)),
+            (RFC822Name("ann@b.a.example"), RFC822Name("a.example"), Some(false)),
+            (RFC822Name("ann@a.example"), RFC822Name("bob@a.example"), Some(false)),
+            (URI("spiffe://a.example:1/dev"), URI("a.example"), Some(true)),
+            (URI("spiffe://a.example@b.example/a.example"), URI("a.example"), Some(false)),
+            (URI("urn:dev:7"), URI("a.example"), None),
+            (IPAddress(&[10, 1, 2, 3]), IPAddress(&[10, 0, 0, 0, 255, 0, 0, 0]), Some(true)),
+            (IPAddress(&[11, 1, 2, 3]), IPAddress(&[10, 0, 0, 0, 255, 0, 0, 0]), Some(false)),
+            (IPAddress(&[10; 16]), IPAddress(&[10, 0, 0, 0, 255, 0, 0, 0]), Some(false)),
+        ] {
+            assert_eq!(is_within(&name, &base), wanted, "{name:?} in {base:?}");
+        }
+    }
+}
