@@ -227,25 +227,21 @@ fn client(mut fields: Fields<'_>, version: u32) -> Option<(String, Session, Vec<
 }
 
 /// Finds out which user names are right. Mosquitto 2.0.0 to 2.0.15 writes wrong names for clients without one: first
-/// the name of an earlier client with other memory behind it, and then that name alone. If it is restarted before
-/// such a client returns, it writes only the name, and forgets the client's port.
+/// the name of an earlier client with other memory behind it, and then that name alone.
 #[derive(Default)]
 struct UserNames {
     /// Name that the next clients may have by mistake.
     doubtful: Option<Vec<u8>>,
-    /// Name of the previous client.
-    previous: Vec<u8>,
 }
 
 impl UserNames {
     /// Returns the user name of the next client, and whether it is doubtful.
-    fn check(&mut self, name: Vec<u8>, port: u16) -> (Option<String>, bool) {
+    fn check(&mut self, name: Vec<u8>) -> (Option<String>, bool) {
         if let Some(end) = name.iter().position(|byte| *byte == 0) {
             self.doubtful = Some(name[..end].to_vec());
             return (None, false);
         }
-        let is_repeated = std::mem::replace(&mut self.previous, name.clone()) == name && !name.is_empty();
-        let is_doubtful = self.doubtful.as_ref() == Some(&name) || is_repeated && port == 0;
+        let is_doubtful = self.doubtful.as_ref() == Some(&name);
         if !is_doubtful {
             self.doubtful = None;
         }
@@ -371,7 +367,7 @@ impl Database {
                 let Session { port, expiry_secs, expires_at, is_listed, .. } = found;
                 (session.port, session.expiry_secs, session.expires_at) = (port, expiry_secs, expires_at);
                 session.is_listed = is_listed;
-                (session.user, session.is_user_doubtful) = names.check(user, port);
+                (session.user, session.is_user_doubtful) = names.check(user);
                 Some(())
             }
             _ => None,

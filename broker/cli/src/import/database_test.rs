@@ -93,11 +93,3 @@ fn any_changed_byte_is_read_or_refused() {
         }
     }
 }
-
-#[test]
-fn a_repeated_username_is_doubtful_once_mosquitto_has_forgotten_the_port() {
-    let mut names = UserNames::default();
-    let clients = [("ann", 0), ("ann", 0), ("bob", 1883), ("bob", 1883), ("", 0), ("", 0)];
-    let doubtful = clients.map(|(name, port)| names.check(name.into(), port).1);
-    assert_eq!(doubtful, [false, true, false, false, false, false]);
-}

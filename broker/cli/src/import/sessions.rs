@@ -40,7 +40,7 @@ pub(super) fn import(path: &Path, node: &Node) -> Result<(), CliError> {
     let doubtful = sessions.values().filter(|session| session.is_user_doubtful).count();
     if doubtful > 0 {
         output::warn(format_args!(
-            "Mosquitto before 2.0.16 may have stored a wrong username for {}; at a listener that allows anonymous \
+            "this version of Mosquitto may have stored a wrong username for {}; at a listener that allows anonymous \
              clients, any client with the right client ID can resume such a session",
             count(doubtful as u64, "session")
         ));
