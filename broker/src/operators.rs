@@ -82,8 +82,7 @@ pub(crate) struct Nodes {
     users_file: Option<PathBuf>,
     rules_file: Option<PathBuf>,
     listeners: Vec<Listener>,
-    /// Name and port of each enabled MQTT listener.
-    ports: Vec<(String, u16)>,
+    ports: import::Ports,
     /// Current alarms. The key is the part of the node that has the problem, such as `disk`.
     alarms: Mutex<BTreeMap<String, Reported>>,
     /// Time at which this node first saw each alarm of another node, in milliseconds since 1970, with the same key.
@@ -158,10 +157,7 @@ impl Nodes {
             users_file: loaded.config.auth.users_file.clone(),
             rules_file: loaded.config.auth.acl_file.clone(),
             listeners: figures::listeners(&loaded.config),
-            ports: (loaded.config.mqtt_service.server.listeners())
-                .filter(|listener| listener.enable)
-                .map(|listener| (listener.name().to_owned(), listener.port))
-                .collect(),
+            ports: import::Ports::of(&loaded.config),
             alarms: Mutex::default(),
             alarms_of_others: Mutex::default(),
             services,

@@ -16,6 +16,7 @@ use management::AskError;
 use management::model::{ForeignData, ForeignMessage, ForeignSession, ForeignState, ImportResult};
 use mqtt_auth::{Principal, UserName};
 use mqtt_codec::{Decoder, Packet, Publish, Role, Version};
+use node_config::NodeConfig;
 use ring::digest::{SHA256, digest};
 use std::num::{NonZeroU16, NonZeroU32};
 use std::sync::Arc;
@@ -210,17 +211,32 @@ impl Nodes {
         // A client that has already returned as this user settles the doubt.
         let is_doubtful = state.is_user_doubtful && self.node.inbox.owner(id).is_none_or(|owner| owner != named);
         let client = Principal { tenant: id.tenant.clone(), user, client: id.client.clone(), accepted: None };
-        let is_trusted = self.node.access.trusts_imported_name(&client, &self.listeners_at(state.port), is_doubtful);
+        let is_trusted =
+            self.node.access.trusts_imported_name(&client, &self.ports.listeners_at(state.port), is_doubtful);
         self.node.owner_for_import(id, &if is_trusted { named } else { ByteString::new() })
     }
+}
 
-    /// Returns the names of the listeners with a port, or of all if it is unknown.
+/// Name and port of each enabled MQTT listener.
+pub(super) struct Ports {
+    enabled: Vec<(String, u16)>,
+    /// Whether a disabled listener has access settings of its own, as the configuration import leaves it.
+    lacks_logins: bool,
+}
+
+impl Ports {
+    pub(super) fn of(config: &NodeConfig) -> Self {
+        let (enabled, disabled): (Vec<_>, Vec<_>) = config.mqtt_service.server.listeners().partition(|it| it.enable);
+        Self {
+            enabled: enabled.iter().map(|it| (it.name().to_owned(), it.port)).collect(),
+            lacks_logins: disabled.iter().any(|it| it.has_own_access()),
+        }
+    }
+
+    /// Returns the listeners that a client of another broker may have used, or none if it may be a missing one.
     fn listeners_at(&self, port: Option<u16>) -> Vec<&str> {
-        self.ports
-            .iter()
-            .filter(|(_, own)| port.is_none_or(|port| port == *own))
-            .map(|(name, _)| name.as_str())
-            .collect()
+        let fits = |own: u16| port.map_or(!self.lacks_logins, |port| port == own);
+        self.enabled.iter().filter(|(_, own)| fits(*own)).map(|(name, _)| name.as_str()).collect()
     }
 }
 
