@@ -160,3 +160,19 @@ fn a_session_keeps_its_username_unless_only_an_anonymous_listener_fits() -> io::
     }
     Ok(())
 }
+
+#[test]
+fn a_session_that_was_left_out_is_imported_once_its_client_id_is_free() -> io::Result<()> {
+    let node =
+        Node::start(NodeSetup { top: "auth: {providers: [clusterUsers]}\n".to_owned(), ..NodeSetup::default() })?;
+    assert_eq!(node.ask("POST /api/v1/users", &[], r#"{"name": "bob", "password": "secret"}"#)?.0, 200);
+    let bob = Connect { login: Some(("bob", "secret")), ..Connect::persistent(Level::V5, "device") };
+    Client::connect(node.mqtt(), &bob)?.disconnect()?;
+    let sessions = json!([{"number": 1, "clientId": "device", "state": {"user": "ann", "expirySeconds": 600}}]);
+    let data = json!({"source": "0123456789abcdef", "sessions": sessions}).to_string();
+    assert!(node.ask("POST /api/v1/import", &[], &data)?.1.contains("another user"));
+    assert!(node.run(&["client", "device", "--end-session", "--yes"])?.0);
+    node.ask("POST /api/v1/import", &[], &data)?;
+    assert_eq!(Client::refused(node.mqtt(), &bob)?, 0x85, "the session belongs to ann");
+    Ok(())
+}
