@@ -68,6 +68,15 @@ pub(super) fn import(path: &Path, node: &Node) -> Result<(), CliError> {
             ));
             continue;
         }
+        // Mosquitto's default for `local_clientid`.
+        if client_id.starts_with("local.") {
+            output::warn(format_args!(
+                "client {client_id:?} seems to be a bridge, with {}. Only `hermod bridge` can resume its session, and only \
+                 if it logs in as the user that `hermod sessions` shows. Otherwise, end the session with `hermod client \
+                 --end-session`, and let Mosquitto deliver the messages",
+                count(session.outgoing.len() as u64, "waiting message")
+            ));
+        }
         for queued in &session.incoming {
             let stored = database.message(queued.message).map_err(failed)?;
             unreleased.extend(stored.and_then(|it| sender.publish(&it, it.qos, it.retain, 1, 0)));
