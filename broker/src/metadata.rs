@@ -10,7 +10,7 @@ mod migration;
 mod pending;
 pub(crate) mod released;
 pub(crate) mod undone;
-mod users;
+pub(crate) mod users;
 
 pub(crate) use damage::{FileError, check_files};
 

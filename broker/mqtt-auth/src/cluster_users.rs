@@ -129,9 +129,9 @@ impl ClusterUsers {
         self.0.source.get().is_some_and(|source| source.get(tenant, name) == Ok(None))
     }
 
-    /// Returns the incarnation of a user, or `None` if the cluster has no such user.
-    pub(crate) fn incarnation(&self, tenant: &TenantId, name: &str) -> Result<Option<u64>, UsersUnavailable> {
-        self.0.source.get().ok_or(UsersUnavailable)?.incarnation(tenant, name)
+    /// Returns the incarnation of a user, or `None` if the cluster has no such user or can't read it.
+    pub(crate) fn incarnation(&self, tenant: &TenantId, name: &str) -> Option<u64> {
+        self.0.source.get()?.incarnation(tenant, name).ok()?
     }
 
     fn has_tenants(&self) -> bool {

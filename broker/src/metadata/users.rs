@@ -1,5 +1,6 @@
 //! Lets authentication read the users from the tables.
 
+use base_kv_api::KvError;
 use base_task::service;
 use base_types::TenantId;
 use hermod_data_path::delivery::node::Node;
@@ -44,10 +45,15 @@ fn salt(name: &str) -> u64 {
     digest(&SHA256, name.as_bytes()).as_ref().iter().take(6).fold(0, |salt, byte| salt << 8 | u64::from(*byte))
 }
 
+/// See [`UserSource::incarnation`].
+pub(crate) fn incarnation(tables: Tables<'_>, tenant: &TenantId, name: &str) -> Result<Option<u64>, KvError> {
+    Ok(tables.get(&Key::new(Table::Users, tenant, name))?.map(|row| row.created.number ^ salt(name)))
+}
+
 struct Source(Weak<View>);
 
 impl Source {
-    fn read<T>(&self, with: impl FnOnce(Tables<'_>) -> Result<T, base_kv_api::KvError>) -> Result<T, UsersUnavailable> {
+    fn read<T>(&self, with: impl FnOnce(Tables<'_>) -> Result<T, KvError>) -> Result<T, UsersUnavailable> {
         self.0.upgrade().and_then(|view| view.read(with).ok()).ok_or(UsersUnavailable)
     }
 }
@@ -58,10 +64,7 @@ impl UserSource for Source {
     }
 
     fn incarnation(&self, tenant: &TenantId, name: &str) -> Result<Option<u64>, UsersUnavailable> {
-        self.read(|tables| {
-            let row = tables.get(&Key::new(Table::Users, tenant, name))?;
-            Ok(row.map(|row| row.created.number ^ salt(name)))
-        })
+        self.read(|tables| incarnation(tables, tenant, name))
     }
 
     fn near(&self, tenant: &TenantId, name: &str) -> Result<Option<String>, UsersUnavailable> {

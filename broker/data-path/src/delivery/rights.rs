@@ -129,12 +129,20 @@ impl Node {
         is_chain_revoked(&self.tls, &will.sender.certificates)
     }
 
-    /// Returns whether a will is cancelled because its user was removed. Returns false if the users can't be read.
-    pub fn is_user_removed(&self, client: &ClientKey, will: &PendingWill) -> bool {
-        let Some(WillRights { rules: WillRules::ClusterUser(user), .. }) = WillRights::of(&will.message) else {
+    /// Returns whether a will is cancelled because its user was removed. `incarnation` looks up a user of the client's
+    /// tenant. Returns false if that fails.
+    pub fn is_user_removed<E>(
+        &self,
+        client: &ClientKey,
+        will: &PendingWill,
+        incarnation: impl Fn(&str) -> Result<Option<u64>, E>,
+    ) -> bool {
+        let Some(WillRights { rules: rules @ WillRules::ClusterUser(_), .. }) = WillRights::of(&will.message) else {
             return false;
         };
-        self.principals(client, &will.owner).iter().all(|it| self.access.has_cluster_user(it, user) == Ok(false))
+        let is_other =
+            |user: UserName| incarnation(&user).is_ok_and(|it| it.map(WillRules::of_cluster_user) != Some(rules));
+        self.principals(client, &will.owner).into_iter().filter_map(|it| it.user).all(is_other)
     }
 
     /// Returns the client under the name with which it has set its will, or under several if the will doesn't tell.
@@ -142,7 +150,7 @@ impl Node {
     fn will_authors(&self, client: &ClientKey, owner: &ByteString, rules: WillRules, tag: u32) -> Vec<Principal> {
         let mut names = self.principals(client, owner);
         if let WillRules::ClusterUser(incarnation) = rules {
-            names.retain(|it| self.access.has_cluster_user(it, incarnation) == Ok(true));
+            names.retain(|it| self.access.has_cluster_user(it, incarnation));
         } else if names.iter().any(|it| name_tag(it) == tag) {
             // A node without users counts every client as anonymous too.
             names.retain(|it| it.user.is_none() || name_tag(it) == tag);

@@ -4,7 +4,7 @@
 use super::Access;
 use super::cluster_rules::SharedRules;
 use crate::certificate::Certificate;
-use crate::{Permissions, Principal, Provider, ProviderKind, Rights, Standing, UsersUnavailable};
+use crate::{Permissions, Principal, Provider, ProviderKind, Rights, Standing};
 use base_types::Message;
 use std::sync::Arc;
 
@@ -24,6 +24,14 @@ pub enum WillRules {
     ClusterUser(u32),
     /// The client has re-authenticated, and its new login denies the will.
     Denied,
+}
+
+impl WillRules {
+    /// Returns the rules for the will of the cluster's user with this incarnation.
+    #[must_use]
+    pub fn of_cluster_user(incarnation: u64) -> Self {
+        Self::ClusterUser(low_bits(incarnation))
+    }
 }
 
 /// Listener that has accepted a will: a hash of its name, and one bit that tells whether it had its own users or rules.
@@ -84,7 +92,7 @@ impl Access {
         let Some(provider) = accepted.provider else { return client.user.is_none().then_some(WillRules::Shared) };
         if !has_no_list(access.providers.get(provider)?, client) {
             let incarnation = accepted.user.as_ref().and_then(|user| user.incarnation());
-            return Some(incarnation.map(low_bits).map_or(WillRules::Listed, WillRules::ClusterUser));
+            return Some(incarnation.map_or(WillRules::Listed, WillRules::of_cluster_user));
         }
         Some(match &accepted.rights {
             Rights::Node => WillRules::Shared,
@@ -141,12 +149,10 @@ impl Access {
     }
 
     /// Returns whether a client's name still belongs to the user of the cluster with this incarnation.
-    ///
-    /// # Errors
-    /// Fails if the users can't be read.
-    pub fn has_cluster_user(&self, client: &Principal, incarnation: u32) -> Result<bool, UsersUnavailable> {
-        let Some(user) = &client.user else { return Ok(false) };
-        Ok(self.cluster_users.incarnation(&client.tenant, user)?.map(low_bits) == Some(incarnation))
+    #[must_use]
+    pub fn has_cluster_user(&self, client: &Principal, incarnation: u32) -> bool {
+        let now = client.user.as_ref().and_then(|user| self.cluster_users.incarnation(&client.tenant, user));
+        now.map(low_bits) == Some(incarnation)
     }
 
     /// Like [`Self::candidates`], but the will's own listener counts even if it no longer accepts such clients.

@@ -3,6 +3,7 @@
 use super::{Backups, balancers, failed};
 use crate::cluster::Membership;
 use crate::metadata::released::{expiry_of, key_of, text_of};
+use crate::metadata::users;
 use crate::services::deleted_data;
 use crate::services::deletions::{time_in, time_key};
 use crate::services::editor::{Editor, check_login};
@@ -13,7 +14,7 @@ use management::AskError;
 use management::model::Restored;
 use management::words::list;
 use metadata_store::{Key, Row, Scope, Table, Tables, View};
-use mqtt_auth::Account;
+use mqtt_auth::{Account, UsersUnavailable};
 use mqtt_bridge::Definition;
 use serde_json::Value;
 use std::collections::{BTreeMap, HashMap};
@@ -121,6 +122,12 @@ pub(super) struct Settings<'a> {
 }
 
 impl<'a> Settings<'a> {
+    /// Returns the incarnation that a user has in this backup.
+    pub(super) fn incarnation(&self, tenant: &TenantId, name: &str) -> Result<Option<u64>, UsersUnavailable> {
+        let Rows::Replica(tables) = self.rows else { return Err(UsersUnavailable) };
+        users::incarnation(tables, tenant, name).map_err(|_| UsersUnavailable)
+    }
+
     fn read(rows: Rows<'a>, membership: Option<&Membership>) -> io::Result<Self> {
         let (mut extended, mut bridges) = (membership.map(balancers::records).unwrap_or_default(), Vec::new());
         let mut deleted = BTreeMap::<TenantId, WallMs>::new();
