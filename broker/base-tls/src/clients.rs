@@ -89,10 +89,11 @@ impl TrustedClients {
 
     /// Like [`Self::replace`], with the [`Self::known_authorities`] of the previous verifier.
     pub fn remember(&mut self, earlier: impl IntoIterator<Item = CertificateDer<'static>>) {
-        let kept: HashSet<_> = self.anchors.roots.iter().collect();
+        // An expired certificate with the same name and key is no substitute, so only the same certificate counts.
+        let kept: HashSet<_> = self.authorities.iter().collect();
         for der in earlier {
             let mut anchor = RootCertStore::empty();
-            if anchor.add(der.clone()).is_ok() && !anchor.roots.iter().any(|it| kept.contains(it)) {
+            if !kept.contains(&der) && anchor.add(der.clone()).is_ok() {
                 self.withdrawn.extend(anchor.subjects().iter().map(|subject| subject.as_ref().to_vec()));
                 self.removed.push(der);
             }

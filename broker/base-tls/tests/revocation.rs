@@ -169,6 +169,21 @@ fn removing_a_ca_withdraws_its_clients_even_after_further_reloads() {
 }
 
 #[test]
+fn replacing_a_ca_with_a_copy_withdraws_its_clients_only_if_the_copy_has_expired() {
+    let [root, factory, device] = root_factory_and_device();
+    let is_withdrawn = |year| {
+        let copy = Party::with("factory", 4, Kind::Authority, Some(&root), |params, key| {
+            params.not_after = date_time_ymd(year, 1, 1);
+            *key = KeyPair::from_pem(&factory.signer.key().serialize_pem()).unwrap();
+        });
+        let mut current = verifier(&[&copy], &[]);
+        current.replace(&verifier(&[&factory, &copy], &[]));
+        current.has_withdrawn(&device.der, &[], UnixTime::now())
+    };
+    assert_eq!([2020, 4000].map(is_withdrawn), [true, false]);
+}
+
+#[test]
 fn an_expired_client_is_not_withdrawn_with_an_earlier_key_of_its_ca() {
     let [old, new] = [1, 2].map(|serial| Party::new("root", serial, Kind::Authority, None));
     let mut current = verifier(&[&new], &[]);
