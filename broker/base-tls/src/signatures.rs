@@ -29,7 +29,8 @@ impl Signature {
         key: &SubjectPublicKeyInfo<'_>,
     ) -> Self {
         let Err(error) = result else { return Self::Valid };
-        // x509-parser reports some of these as wrong signatures (`verify_signature`). It knows only one salt length for PSS.
+        // x509-parser reports some of these as wrong signatures (`verify_signature`). It knows only one salt length for
+        // PSS.
         let is_unsupported = *error == X509Error::SignatureUnsupportedAlgorithm
             || algorithm.algorithm == OID_PKCS1_RSASSAPSS
             || match key.parsed() {
