@@ -214,8 +214,9 @@ impl Nodes {
         // A client that has already returned as this user settles the doubt.
         let is_doubtful = state.is_user_doubtful && self.node.inbox.owner(id).is_none_or(|owner| owner != named);
         let client = Principal { tenant: id.tenant.clone(), user, client: id.client.clone(), accepted: None };
-        let is_trusted =
-            self.node.access.trusts_imported_name(&client, &self.ports.listeners_at(state.port), is_doubtful);
+        // A listener without users serves only the default tenant.
+        let listeners = if id.tenant == TenantId::default() { self.ports.listeners_at(state.port) } else { Vec::new() };
+        let is_trusted = self.node.access.trusts_imported_name(&client, &listeners, is_doubtful);
         self.node.owner_for_import(id, &if is_trusted { named } else { ByteString::new() })
     }
 }
