@@ -197,6 +197,12 @@ fn import(
                  broker or other topics; `hermod archive export {archive}` prints the messages"
             ));
         }
+        for client in part.skipped_sessions {
+            output::warn(format_args!(
+                "skipped the session {client:?}: its client ID belongs to another user; `hermod archive export {archive}` \
+                 prints the messages"
+            ));
+        }
         for stream in part.streams.into_iter().filter(|stream| streams.insert(stream.clone())) {
             output::note(format_args!("archived stream messages go to the stream {stream}"));
         }

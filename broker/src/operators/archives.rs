@@ -35,6 +35,13 @@ const IN_STREAMS: u8 = 0xff;
 /// Maximum number of messages in a page of exported messages.
 const PAGE_MESSAGES: usize = 10_000;
 
+/// Names of the bridges and clients whose archived sessions were left out.
+#[derive(Default)]
+struct Skipped {
+    bridges: Vec<String>,
+    sessions: Vec<String>,
+}
+
 impl Nodes {
     /// Lists the archives of this node. Shows for each one how many of its writes are missing in the data that replaced
     /// it.
@@ -153,15 +160,15 @@ impl Nodes {
         let filter = Arc::clone(tenants);
         let is_wanted = move |place: &[u8]| tenant_at(place).is_none_or(|tenant| filter.admits(&tenant));
         // Only the session store knows which form of its commands all nodes can read.
-        let (parts, next, skipped_bridges) = match (found.store == SESSIONS, began_anew) {
+        let (parts, next, skipped) = match (found.store == SESSIONS, began_anew) {
             (true, _) => self.import_sessions(&found, ArchivePass::Sessions, after, began_anew, tenants).await?,
             (false, true) => {
                 let imported = self.host.import_into_recreated(found.replica, after, is_wanted).await;
-                imported.map(|(parts, next)| (parts, next, Vec::new())).map_err(AskError::conflict)?
+                imported.map(|(parts, next)| (parts, next, Skipped::default())).map_err(AskError::conflict)?
             }
             (false, false) => {
                 let imported = self.host.import_archive(found.replica, after, is_wanted).await;
-                imported.map(|(parts, next)| (parts, next, Vec::new())).map_err(AskError::conflict)?
+                imported.map(|(parts, next)| (parts, next, Skipped::default())).map_err(AskError::conflict)?
             }
         };
         // The imported sessions get new messages only once they have routes, which are added after the last part.
@@ -176,7 +183,16 @@ impl Nodes {
         let wills_follow = next.is_none() && found.store == SESSIONS;
         let next = if wills_follow { Some(vec![IN_WILLS]) } else { next };
         let next = next.map(|next| hex(&next));
-        Ok(ImportedPart { archive, parts, skipped_bridges, next, wills_follow, ..ImportedPart::default() })
+        let Skipped { bridges: skipped_bridges, sessions: skipped_sessions } = skipped;
+        Ok(ImportedPart {
+            archive,
+            parts,
+            skipped_bridges,
+            skipped_sessions,
+            next,
+            wills_follow,
+            ..ImportedPart::default()
+        })
     }
 
     /// Adds a part of the archived streams to copies of them.
@@ -204,7 +220,7 @@ impl Nodes {
     }
 
     /// Adds a part of the archived sessions to the ranges of their clients. Returns the number of added items, the
-    /// position after them, and the names of the bridges whose queues were left out.
+    /// position after them, and what was left out.
     async fn import_sessions(
         &self,
         archive: &Archive,
@@ -212,7 +228,7 @@ impl Nodes {
         after: Vec<u8>,
         began_anew: bool,
         tenants: &TenantFilter,
-    ) -> Result<(usize, Option<Vec<u8>>, Vec<String>), AskError> {
+    ) -> Result<(usize, Option<Vec<u8>>, Skipped), AskError> {
         let only = self.importable_ranges(archive, began_anew).await?;
         if pass == ArchivePass::Sessions && after.is_empty() {
             self.host.check_archive(archive.replica).await.map_err(AskError::conflict)?;
@@ -236,19 +252,28 @@ impl Nodes {
         let continuing = self.continuing_ranges(archive).await?;
         parts.retain(|part| !continuing.contains(&Division::Spread.range_of(part.client.client.as_str())));
         parts.retain(|part| tenants.admits(&part.client.tenant));
-        let mut skipped_bridges = Vec::new();
+        let mut skipped = Skipped::default();
+        parts.retain_mut(|part| {
+            let Some((client, owner)) = part.owner_mut() else { return true };
+            *owner = self.node.owner_for_import(client, owner);
+            if self.node.inbox.owner(client).is_none_or(|found| found == *owner) {
+                return true;
+            }
+            skipped.sessions.push(client.client.as_str().to_owned());
+            // The store would remember the session as imported. It has to, if it publishes the will.
+            part.will().is_some()
+        });
         if parts.iter().any(|part| part.client.client.is_bridge()) {
             for (name, session) in self.namesakes(archive).await? {
                 if parts.iter().any(|part| part.client == session) {
                     parts.retain(|part| part.client != session);
-                    skipped_bridges.push(name);
+                    skipped.bridges.push(name);
                 }
             }
         }
         let with_wills = parts.iter().filter_map(|part| Some(part.will()?.0.clone())).collect();
         let connected = self.services.backups.connected(with_wills).await;
         for part in &mut parts {
-            part.map_owner(|client, owner| self.node.owner_for_import(client, owner));
             if part.will().is_some_and(|(client, owner)| connected.has(client, owner)) {
                 part.handle_will(WillHandling::Discard);
             } else if pass == ArchivePass::Sessions {
@@ -256,7 +281,7 @@ impl Nodes {
             }
         }
         self.node.inbox.adopt(&parts).await.map_err(AskError::conflict)?;
-        Ok((count, next, skipped_bridges))
+        Ok((count, next, skipped))
     }
 
     /// Returns the ranges whose archives on this node have a later state of the sessions in `single`. The single range

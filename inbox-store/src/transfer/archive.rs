@@ -42,11 +42,9 @@ impl ArchivedPart {
         }
     }
 
-    /// Replaces the owner of the session, if this is its first part. `new` gets the client and the archived owner.
-    pub fn map_owner(&mut self, new: impl FnOnce(&ClientKey, &ByteString) -> ByteString) {
-        if let Part::Inbox(inbox) = &mut self.part {
-            inbox.owner = new(&self.client, &inbox.owner);
-        }
+    /// Returns the client and the owner of the session, if this is its first part.
+    pub fn owner_mut(&mut self) -> Option<(&ClientKey, &mut ByteString)> {
+        if let Part::Inbox(inbox) = &mut self.part { Some((&self.client, &mut inbox.owner)) } else { None }
     }
 
     /// Decides what the import does with the will in this part.

@@ -294,6 +294,9 @@ pub struct ImportedPart {
     /// Bridges whose queues were left out, because the cluster has a different bridge with the same name.
     #[serde(default, rename = "skippedBridges")]
     pub skipped_bridges: Vec<String>,
+    /// Client IDs whose sessions were left out, because another user has a session with the same ID.
+    #[serde(default, rename = "skippedSessions")]
+    pub skipped_sessions: Vec<String>,
     /// Tenants whose data was left out, because they were deleted.
     #[serde(default, rename = "skippedTenants")]
     pub skipped_tenants: Vec<String>,
