@@ -58,12 +58,6 @@ pub enum Anonymous {
     Always,
 }
 
-impl Anonymous {
-    fn admits(self, is_local: bool) -> bool {
-        self == Self::Always || self == Self::OnlyLocal && is_local
-    }
-}
-
 /// Settings of [`Access`].
 #[derive(Clone, Debug, Default)]
 pub struct AccessConfig {

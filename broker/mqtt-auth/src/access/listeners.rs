@@ -217,18 +217,28 @@ impl Access {
     }
 
     /// Returns whether a connected user may take over sessions that were created without a user name. While anonymous
-    /// clients may connect, the sessions may be theirs, so only a client that could have connected anonymously may.
+    /// clients may connect, the sessions may be theirs, so only the users of an open listener may, and
+    /// local users if no other listener accepts such clients.
     #[must_use]
     pub fn may_adopt_anonymous(&self, user: &Principal) -> bool {
         let is_local = user.accepted.as_ref().is_some_and(|accepted| accepted.is_local);
-        self.of(user).anonymous.admits(is_local) || !self.accepts_anonymous_anywhere()
+        self.adopts_anonymous(self.of(user), is_local)
     }
 
     /// Like [`Self::may_adopt_anonymous`], for a user whose listener and address are unknown.
     #[must_use]
     pub fn may_adopt_anonymous_everywhere(&self) -> bool {
         let listeners = self.candidates(ListenerTag::UNKNOWN, |it| it.names_clients());
-        listeners.iter().all(|it| it.anonymous.admits(false)) || !self.accepts_anonymous_anywhere()
+        listeners.iter().all(|own| self.adopts_anonymous(own, false))
+    }
+
+    fn adopts_anonymous(&self, own: &Self, is_local: bool) -> bool {
+        let is_alone = || self.everywhere().all(|other| std::ptr::eq(other, own) || !other.accepts_anonymous());
+        match own.anonymous {
+            Anonymous::Always => true,
+            Anonymous::OnlyLocal => is_local && is_alone(),
+            Anonymous::Never => is_alone(),
+        }
     }
 
     /// Returns whether an imported session belongs to the user whose name another broker has stored with it, rather
@@ -241,7 +251,7 @@ impl Access {
         let mut standings = checking.iter().flat_map(|it| &it.providers).map(|(_, provider)| provider.standing(client));
         let is_checked = ignoring.is_empty() || standings.any(|standing| !matches!(standing, Standing::Unknown));
         // An anonymous session suits either client, provided that the user can take it over.
-        is_checked && !(is_doubtful && checking.iter().all(|it| it.anonymous.admits(false)))
+        is_checked && !(is_doubtful && checking.iter().all(|it| it.anonymous == Anonymous::Always))
     }
 
     /// Returns the text that stands for a user in the fingerprints of wrong passwords. A password that is wrong for the
