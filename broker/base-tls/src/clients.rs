@@ -2,7 +2,7 @@
 
 use crate::authorities::Hierarchy;
 use crate::legacy::{Version1, parse};
-use crate::limits::Limits;
+use crate::limits::{Limits, parse_trusted};
 use crate::revocation::{ListExpiry, RevocationLists, Role};
 use rustls::client::danger::HandshakeSignatureValid;
 use rustls::crypto::{self, WebPkiSupportedAlgorithms, ring};
@@ -25,6 +25,11 @@ pub struct ClientPolicy {
     /// Whether a certificate may have X.509 version 1.
     pub accepts_version_1: bool,
 }
+
+/// A trusted certificate can't be parsed, so its limits are unknown. Has its position in the file, from 1.
+#[derive(Debug, thiserror::Error)]
+#[error("certificate {0} in the file is damaged; reissue or remove it")]
+pub struct DamagedAuthority(usize);
 
 /// Verifier of client certificates.
 #[derive(Debug)]
@@ -52,20 +57,20 @@ impl TrustedClients {
         authorities: Vec<CertificateDer<'static>>,
         lists: RevocationLists,
         policy: ClientPolicy,
-    ) -> Result<Self, Error> {
-        let mut anchors = RootCertStore::empty();
-        authorities.iter().try_for_each(|der| anchors.add(der.clone()))?;
-        let (mut revoked, mut withdrawn, mut unchecked) = (vec![false; authorities.len()], HashSet::new(), Vec::new());
-        if !lists.is_empty() {
-            let parsed: Option<Vec<_>> = authorities.iter().map(|der| parse(der)).collect();
-            let parsed = parsed.ok_or(CertificateError::BadEncoding)?;
-            let hierarchy = Hierarchy::new(&parsed);
-            (revoked, unchecked) = (hierarchy.revoked(&lists, UnixTime::now()), hierarchy.unchecked(&lists));
-            let gone = parsed.iter().zip(&revoked).filter(|(_, is_revoked)| **is_revoked);
-            withdrawn.extend(gone.map(|(certificate, _)| certificate.subject().as_raw().to_vec()));
+    ) -> Result<Self, DamagedAuthority> {
+        let (mut anchors, mut parsed) = (RootCertStore::empty(), Vec::new());
+        for (number, der) in (1..).zip(&authorities) {
+            parsed.push(parse_trusted(der).ok_or(DamagedAuthority(number))?);
+            anchors.add(der.clone()).map_err(|_| DamagedAuthority(number))?;
         }
+        // `Limits` checks these constraints, also of the types for which webpki refuses every client.
+        anchors.roots.iter_mut().for_each(|anchor| anchor.name_constraints = None);
+        let hierarchy = Hierarchy::new(&parsed);
+        let (revoked, unchecked) = (hierarchy.revoked(&lists, UnixTime::now()), hierarchy.unchecked(&lists));
+        let gone = parsed.iter().zip(&revoked).filter(|(_, is_revoked)| **is_revoked);
+        let withdrawn = gone.map(|(certificate, _)| certificate.subject().as_raw().to_vec()).collect();
         let (subjects, algorithms) = (anchors.subjects(), ring::default_provider().signature_verification_algorithms);
-        let (limits, removed) = (Limits::new(&authorities, &revoked), Vec::new());
+        let (limits, removed) = (Limits::new(&parsed, &revoked), Vec::new());
         Ok(Self {
             authorities,
             anchors,

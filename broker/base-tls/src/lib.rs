@@ -13,7 +13,7 @@ mod revocation;
 mod servers;
 mod signatures;
 
-pub use clients::{ClientPolicy, TrustedClients};
+pub use clients::{ClientPolicy, DamagedAuthority, TrustedClients};
 pub use legacy::is_about_version_1;
 pub use revocation::{ListExpiry, RevocationLists, UnusableList};
 pub use servers::TrustedServers;

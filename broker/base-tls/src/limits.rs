@@ -21,50 +21,46 @@ struct Authority {
 
 impl Limits {
     /// `revoked` tells which of the `trusted` certificates are revoked.
-    pub(crate) fn new(trusted: &[CertificateDer<'static>], revoked: &[bool]) -> Self {
-        let authority = |(der, is_revoked): (&CertificateDer<'static>, &bool)| Authority {
-            der: der.clone(),
-            is_revoked: *is_revoked,
-            issuers: Vec::new(),
+    pub(crate) fn new(trusted: &[X509Certificate<'_>], revoked: &[bool]) -> Self {
+        let hierarchy = Hierarchy::new(trusted);
+        let authority = |(index, (certificate, &is_revoked)): (usize, (&X509Certificate<'_>, &bool))| {
+            let issuers: Vec<_> = hierarchy.issuers(certificate).collect();
+            let issuers = if issuers.contains(&index) { Vec::new() } else { issuers };
+            Authority { der: certificate.as_raw().to_vec().into(), is_revoked, issuers }
         };
-        let mut all: Vec<_> = trusted.iter().zip(revoked).map(authority).collect();
-        let (indexes, parsed): (Vec<_>, Vec<_>) =
-            trusted.iter().enumerate().filter_map(|(index, der)| Some((index, parse(der)?))).unzip();
-        let hierarchy = Hierarchy::new(&parsed);
-        for (&index, certificate) in indexes.iter().zip(&parsed) {
-            let issuers: Vec<_> = hierarchy.issuers(certificate).map(|issuer| indexes[issuer]).collect();
-            if !issuers.contains(&index) {
-                all[index].issuers = issuers;
-            }
-        }
-        Self(all)
+        Self(trusted.iter().zip(revoked).enumerate().map(authority).collect())
     }
 
     /// Returns whether the trusted certificate `anchor` allows a chain, and so does one line of its trusted issuers
     /// that are not revoked. `chain` has the client's certificate, followed by the CAs below `anchor`.
     pub(crate) fn allow<'a>(&'a self, anchor: usize, chain: &[X509Certificate<'a>], now: UnixTime) -> bool {
         let Some((client, sent)) = chain.split_first() else { return false };
-        let signs = |authority: &X509Certificate<'_>| may_sign(authority, now);
         // A device whose own certificate is trusted needs no CA.
         let is_trusted = || self.0.iter().any(|it| *it.der == *client.as_raw());
-        sent.iter().all(signs)
-            && (parse(&self.0[anchor].der).is_none_or(|it| signs(&it)) || is_trusted())
+        sent.iter().all(|it| may_sign(it, now))
+            && (self.is_authority(anchor, now) || is_trusted())
             && self.allow_through(anchor, chain, now)
+    }
+
+    fn is_authority(&self, index: usize, now: UnixTime) -> bool {
+        parse(&self.0[index].der).is_some_and(|it| may_sign(&it, now))
     }
 
     fn allow_through<'a>(&'a self, index: usize, chain: &[X509Certificate<'a>], now: UnixTime) -> bool {
         let Authority { der, issuers, .. } = &self.0[index];
-        let Some(authority) = parse(der) else { return true };
-        if !may_vouch(&authority, chain, now) {
-            return false;
-        }
+        let Some(authority) = parse(der).filter(|it| may_vouch(it, chain, now)) else { return false };
         let chain = [chain, &[authority]].concat();
         // CAs that have signed each other form a cycle.
         let is_new = |issuer: &&usize| chain.iter().skip(1).all(|it| *it.as_raw() != *self.0[**issuer].der);
         let mut above = issuers.iter().filter(is_new).peekable();
-        above.peek().is_none()
-            || above.any(|issuer| !self.0[*issuer].is_revoked && self.allow_through(*issuer, &chain, now))
+        let is_valid = |issuer: usize| !self.0[issuer].is_revoked && self.is_authority(issuer, now);
+        above.peek().is_none() || above.any(|&issuer| is_valid(issuer) && self.allow_through(issuer, &chain, now))
     }
+}
+
+/// Parses a trusted certificate. Returns `None` if it is damaged, or any of its limits is.
+pub(crate) fn parse_trusted(der: &[u8]) -> Option<X509Certificate<'_>> {
+    parse(der).filter(|it| it.basic_constraints().is_ok() && it.key_usage().is_ok() && it.extended_key_usage().is_ok())
 }
 
 /// Returns whether a certificate is a CA now, by the rules of OpenSSL's `X509_check_ca`.

@@ -7,8 +7,8 @@ mod pki;
 use base_tls::{ClientPolicy, RevocationLists, TrustedClients};
 use pki::{Kind, Party, accepts, verifier};
 use rcgen::{
-    BasicConstraints, CertificateParams, CrlDistributionPoint, CrlIssuingDistributionPoint, CrlScope,
-    DistinguishedName, DnType, ExtendedKeyUsagePurpose, GeneralSubtree, IsCa, KeyPair, KeyUsagePurpose,
+    BasicConstraints, CertificateParams, CrlDistributionPoint, CrlIssuingDistributionPoint, CrlScope, CustomExtension,
+    DistinguishedName, DnType, DnValue, ExtendedKeyUsagePurpose, GeneralSubtree, IsCa, KeyPair, KeyUsagePurpose,
     NameConstraints, SanType, date_time_ymd,
 };
 use rustls::pki_types::UnixTime;
@@ -113,6 +113,57 @@ fn the_constraints_of_a_root_on_email_addresses_and_subjects_apply_through_a_ren
     };
     let devices = [("device", "d@a.example"), ("device", "d@b.example"), ("Excluded", "d@a.example")];
     assert_eq!(devices.map(accepted), [true, false, false]);
+}
+
+#[test]
+fn a_trusted_ca_with_constraints_on_email_addresses_can_sign_clients_directly() {
+    let permitted_subtrees = vec![GeneralSubtree::Rfc822Name("a.example".to_owned())];
+    let constraints = NameConstraints { permitted_subtrees, excluded_subtrees: Vec::new() };
+    let root = Party::with("root", 1, Kind::Authority, None, |it, _| it.name_constraints = Some(constraints));
+    let accepted = |email: &str| {
+        let names = vec![SanType::Rfc822Name(email.try_into().unwrap())];
+        let device = Party::with("device", 2, Kind::Client, Some(&root), |it, _| it.subject_alt_names = names);
+        accepts(&verifier(&[&root], &[]), &device, &[])
+    };
+    assert_eq!(["d@a.example", "d@b.example"].map(accepted), [true, false]);
+}
+
+#[test]
+fn the_trusted_issuer_of_a_trusted_ca_must_be_a_ca() {
+    let accepted = |kind| {
+        let root = Party::new("root", 1, kind, None);
+        let factory = Party::new("factory", 2, Kind::Authority, Some(&root));
+        accepts(&verifier(&[&root, &factory], &[]), &Party::new("device", 3, Kind::Client, Some(&factory)), &[])
+    };
+    assert_eq!([Kind::Authority, Kind::Client].map(accepted), [true, false]);
+}
+
+#[test]
+fn a_trust_file_is_refused_if_the_limits_of_a_ca_are_unreadable() {
+    const EXTENDED_KEY_USAGE: [u64; 4] = [2, 5, 29, 37];
+    let root = Party::new("root", 1, Kind::Authority, None);
+    let mut undated = root.der.to_vec();
+    let expiry = undated.windows(4).position(|part| part == b"4096").unwrap();
+    undated[expiry] = b'x';
+    let aimless = Party::with("factory", 2, Kind::Authority, None, |it, _| {
+        it.custom_extensions = vec![CustomExtension::from_oid_content(&EXTENDED_KEY_USAGE, vec![5, 0])];
+    });
+    for der in [undated.into(), aimless.der] {
+        let result = TrustedClients::new(vec![root.der.clone(), der], RevocationLists::default(), Default::default());
+        let error = result.map(drop).unwrap_err().to_string();
+        assert!(error.contains("certificate 2 "), "{error}");
+    }
+}
+
+#[test]
+fn a_root_that_is_reissued_with_another_spelling_of_its_name_keeps_its_cas() {
+    let [root, factory, device] = root_factory_and_device();
+    let reissued = Party::with("", 4, Kind::Authority, None, |params, key| {
+        params.distinguished_name.push(DnType::CommonName, DnValue::PrintableString("ROOT".try_into().unwrap()));
+        *key = KeyPair::from_pem(&root.signer.key().serialize_pem()).unwrap();
+        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
+    });
+    assert_eq!([&root, &reissued].map(|root| accepts(&verifier(&[root, &factory], &[]), &device, &[])), [true, false]);
 }
 
 #[test]
