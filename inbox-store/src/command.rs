@@ -284,6 +284,8 @@ pub(crate) struct AdoptOptions {
     /// Whether a client gets nothing before it is authorized for it: a session that gains a subscription is detached,
     /// and a session in use gains only messages that it subscribes to. Set by [`extended`].
     pub(crate) authorizes: bool,
+    /// Whether a session that another user's session has kept out can be imported later. Set by [`extended`].
+    pub(crate) retries: bool,
 }
 
 /// Begins a command. It is a `Vec`, because `BytesMut` calls `memcpy` for every single byte.
@@ -651,7 +653,13 @@ impl Command {
                 let range = if kind == ADOPT_RANGED { Some(r.u8()?) } else { None };
                 let (lineage, incarnation, part) = (r.u64()?, r.varint()?, Part::decode(&mut r)?);
                 let (hands_on, is_extended) = (kind != ADOPT, read_extended(&mut r)?);
-                let options = AdoptOptions { range, hands_on, cancels_wills: is_extended, authorizes: is_extended };
+                let options = AdoptOptions {
+                    range,
+                    hands_on,
+                    cancels_wills: is_extended,
+                    authorizes: is_extended,
+                    retries: is_extended,
+                };
                 Self::Adopt { lineage, incarnation, part, options }
             }
             SETTLE_ENDED => Self::SettleEnded { incarnations: read_list(&mut r, Reader::varint)? },

@@ -199,8 +199,8 @@ fn import(
         }
         for client in part.skipped_sessions {
             output::warn(format_args!(
-                "skipped the session {client:?}: its client ID belongs to another user; `hermod archive export {archive}` \
-                 prints the messages"
+                "skipped the session {client:?}: its client ID belongs to another user; end that user's session and repeat \
+                 the import, or print the messages with `hermod archive export {archive}`"
             ));
         }
         for stream in part.streams.into_iter().filter(|stream| streams.insert(stream.clone())) {

@@ -253,16 +253,12 @@ impl Nodes {
         parts.retain(|part| !continuing.contains(&Division::Spread.range_of(part.client.client.as_str())));
         parts.retain(|part| tenants.admits(&part.client.tenant));
         let mut skipped = Skipped::default();
-        parts.retain_mut(|part| {
-            let Some((client, owner)) = part.owner_mut() else { return true };
+        for (client, owner) in parts.iter_mut().filter_map(ArchivedPart::owner_mut) {
             *owner = self.node.owner_for_import(client, owner);
-            if self.node.inbox.owner(client).is_none_or(|found| found == *owner) {
-                return true;
+            if self.node.inbox.owner(client).is_some_and(|found| found != *owner) {
+                skipped.sessions.push(client.client.as_str().to_owned());
             }
-            skipped.sessions.push(client.client.as_str().to_owned());
-            // The store would remember the session as imported. It has to, if it publishes the will.
-            part.will().is_some()
-        });
+        }
         if parts.iter().any(|part| part.client.client.is_bridge()) {
             for (name, session) in self.namesakes(archive).await? {
                 if parts.iter().any(|part| part.client == session) {

@@ -73,15 +73,12 @@ impl Nodes {
         };
         let (retained, published) = (messages(&data.retained, true)?, messages(&data.published, false)?);
         let sessions = data.sessions.into_iter().map(|session| self.session_of(tenant, source, session, &mut left_out));
-        let mut sessions: Vec<ImportedSession> = sessions.collect::<Result<_, _>>()?;
+        let sessions: Vec<ImportedSession> = sessions.collect::<Result<_, _>>()?;
 
         check_conditions(&self.node, Entrance::Import).await?;
         let retained = join_all(retained.iter().map(|message| self.node.retain.import(tenant, message)));
         retained.await.into_iter().try_for_each(|set| set.map(drop)).map_err(not_retained)?;
         let owners: Vec<_> = sessions.iter().filter_map(expected_owner).collect();
-        // The store would remember a skipped session as imported, even after the other user's session has ended.
-        let is_taken = |(id, owner): (ClientKey, _)| self.node.inbox.owner(&id).is_some_and(|found| found != owner);
-        sessions.retain(|session| !expected_owner(session).is_some_and(is_taken));
         let sessions = join_all(sessions.into_iter().map(|session| self.node.inbox.import(session)));
         let sessions = sessions.await.into_iter().try_for_each(|added| added.map(drop));
         sessions.map_err(failed)?;

@@ -118,6 +118,13 @@ impl State {
                     adopted
                 }
             }
+            // Another user's session has kept this one out, but not its will.
+            (Part::Inbox(inbox), Some(Adopted { target: 0, awaits_will, .. }))
+                if options.retries && !inbox.is_restored =>
+            {
+                let inbox = adoption::Inbox { will: inbox.will.clone().filter(|_| awaits_will), ..(**inbox).clone() };
+                self.adopt_inbox(cx, &inbox, options, space)?
+            }
             (Part::Inbox(inbox), Some(adopted)) if adopted.awaits_will => {
                 match (&inbox.will, inbox.will_handling) {
                     (None, _) | (_, WillHandling::Postpone) => return Ok(reply::added(Added::default())),

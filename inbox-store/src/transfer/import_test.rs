@@ -62,6 +62,25 @@ async fn an_imported_session_goes_on_where_it_was_interrupted() {
 }
 
 #[tokio::test]
+async fn a_skipped_session_is_imported_once_its_client_id_is_free_and_its_will_only_once() {
+    let node = Node::new();
+    let version = node.attach(Attach { owner: "bob".into(), ..attach("c", 100) }).await;
+    node.detach("c", version, inbox_api::WillFate::Discard).await;
+    let will = Some(DueWill { will: will(1000), due: Some(START.plus_secs(1000)) });
+    let state = session().state.map(|state| ImportedState { will, ..state });
+    let import = || node.store.import(ImportedSession { state: state.clone(), ..session() });
+    for _ in 0..2 {
+        assert_eq!(import().await, Ok(Some(Added::default())));
+    }
+    node.pass(Duration::from_secs(100));
+    eventually(|| node.store.incarnation(&inbox("c")).is_none().then_some(())).await;
+    for added in [Added { is_changed: true, messages: 4 }, Added::default()] {
+        assert_eq!(import().await, Ok(Some(added)));
+    }
+    assert_eq!((node.store.owner(&inbox("c")), node.store.stats().wills), (Some("ann".into()), 1));
+}
+
+#[tokio::test]
 async fn a_session_can_come_in_parts_and_adds_to_an_existing_one() {
     let node = Node::new();
     let version = node.attach(attach("c", 100)).await;
