@@ -128,7 +128,7 @@ pub fn import(args: &ImportArgs, check_files: CheckFiles) -> Result<(), CliError
     match imported.database {
         Some(database) => output::line(format_args!(
             "when Mosquitto is stopped and Hermod runs, bring the sessions and retained messages over with `hermod import \
-             {} --config {output}`",
+             {} --config {output}`. Block the MQTT ports until then, or the imported sessions miss messages",
             database.display()
         )),
         None => Ok(()),

@@ -90,7 +90,12 @@ pub(super) fn import(path: &Path, node: &Node) -> Result<(), CliError> {
     }
     sender.finish(unreleased)?;
     let (retained, sessions) = (count(sender.retained, "retained message"), count(sender.sessions, "session"));
-    output::line(format_args!("imported {retained} and {sessions} with {}", count(messages, "waiting message")))?;
+    let except = match sender.left_out {
+        0 => String::new(),
+        left_out => format!(", except for {} that the node left out", count(left_out, "item")),
+    };
+    let messages = count(messages, "waiting message");
+    output::line(format_args!("imported {retained} and {sessions} with {messages}{except}"))?;
     if sender.sessions > 0 {
         output::note("Mosquitto does not store shared subscriptions: their clients must subscribe again");
     }
@@ -121,6 +126,8 @@ struct Sender<'a> {
     now: i64,
     retained: u64,
     sessions: u64,
+    /// Number of sessions and messages that were sent, but not imported.
+    left_out: u64,
     reported: Instant,
 }
 
@@ -139,6 +146,7 @@ impl<'a> Sender<'a> {
             now,
             retained: 0,
             sessions: 0,
+            left_out: 0,
             reported: Instant::now(),
         }
     }
@@ -231,6 +239,7 @@ impl<'a> Sender<'a> {
                 continue;
             }
             for why in result.left_out {
+                self.left_out += 1;
                 output::warn(format_args!("left out {why}"));
             }
             return Ok(());
