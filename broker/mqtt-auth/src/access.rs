@@ -419,7 +419,7 @@ impl Access {
                 Answer::Accept(grant) => return self.accept(grant, index, info),
             }
         }
-        let has_name = !self.providers.is_empty() && info.username.is_some();
+        let has_name = !self.providers.is_empty() && info.username.as_ref().is_some_and(|name| !name.is_empty());
         let refusal = match (why, self.anonymous) {
             (Some(why), _) if has_name || info.exchange.is_some() => Refusal::Invalid(why),
             _ if info.exchange.is_some() => Refusal::BadAuthenticationMethod,

@@ -87,8 +87,10 @@ impl Files {
         Self { directory, config }
     }
 
+    /// Replaces a file atomically.
     fn write(&self, name: &str, text: &str) {
-        std::fs::write(self.directory.path().join(name), text).unwrap();
+        std::fs::write(self.path("draft"), text).unwrap();
+        std::fs::rename(self.path("draft"), self.path(name)).unwrap();
     }
 
     fn path(&self, name: &str) -> PathBuf {
@@ -468,6 +470,20 @@ fn a_reload_holds_for_present_clients_or_changes_nothing() {
     let gone = access.permissions(&who);
     assert!(!gone.may_connect() && !gone.may_publish(&topic("b/1"), Q1, false) && !gone.may_receive(&topic("b/1")));
     assert!(access.permissions(&principal(None, "c")).may_connect());
+}
+
+#[tokio::test]
+async fn an_empty_username_counts_as_none_and_an_empty_password_is_never_right() {
+    let mut files = Files::new(&[("ann", "a")], None);
+    // From `mosquitto_passwd -b FILE locked ""`.
+    let hash = "v3gY6xCagbv3urBpqd9ce4XJtlwdHolS55ZY/QFRtowXRDOCoq6v1juUMfl6NYGC4G+/ZSGWZ17UIFkE3oeMcA==";
+    files.write("users", &format!("locked:$7$101$2cDr+gTbsg29wsZK${hash}\n"));
+    for (anonymous, wanted) in [(Anonymous::Never, Err(Refusal::AnonymousNotAllowed)), (Anonymous::Always, Ok(None))] {
+        files.config.anonymous = anonymous;
+        let access = files.open();
+        assert_eq!(login(&access, &connect(Some("locked"), "", THERE)).await, Err(Refusal::BadCredentials));
+        assert_eq!(login(&access, &connect(Some(""), "", THERE)).await, wanted);
+    }
 }
 
 #[tokio::test]

@@ -58,7 +58,7 @@ impl Passwords {
                 return if accounts.has(name) { Checked::Wrong } else { Checked::UnknownUser };
             };
             let is_right = match self.is_right(hash, password).await {
-                Ok(is_right) => is_right && info.password.is_some(),
+                Ok(is_right) => is_right && !password.is_empty(),
                 Err(refusal) => return Checked::Refused(refusal),
             };
             // The accounts may have changed while this login waited for its password check.
