@@ -9,6 +9,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::SystemTime;
 
+/// Number of reloads that skip a file which keeps changing. Its edits must take effect nevertheless.
+const POSTPONED_MAX: u8 = 3;
+
 /// Content of a file, and a digest by which nodes compare their files.
 pub(crate) type Parsed<T> = (T, String);
 
@@ -23,8 +26,8 @@ pub(crate) struct WatchedFile<T> {
 
 struct Seen {
     stamp: Option<Stamp>,
-    /// The file when it was found to be empty. An editor may empty a file just before it writes to it.
-    emptied: Option<Stamp>,
+    /// The file at the last call that has put off reading it, and the number of such calls in a row.
+    postponed: (Option<Stamp>, u8),
     /// Whether the last attempt could not read the file. A change of its owner or mode does not show in the stamp.
     was_unreadable: bool,
     digest: String,
@@ -51,7 +54,7 @@ impl<T> WatchedFile<T> {
     ) -> Result<Self, ProviderError> {
         let stamp = Stamp::of(path);
         let (content, digest) = parse(path)?;
-        let seen = Mutex::new(Seen { stamp, emptied: None, was_unreadable: false, digest });
+        let seen = Mutex::new(Seen { stamp, postponed: (None, 0), was_unreadable: false, digest });
         Ok(Self { path: path.to_owned(), parse, content: ArcSwap::from_pointee(content), seen })
     }
 
@@ -64,7 +67,8 @@ impl<T> WatchedFile<T> {
     }
 
     /// Reads the file again if it has changed, or in any case with `force`. Returns the old content if it was replaced.
-    /// An emptied file counts only if it is still empty at the next call. Blocks on file I/O.
+    /// A file that is empty or was edited in place may be incomplete, so it is read only if it is still the same at the
+    /// next call. Blocks on file I/O.
     ///
     /// # Errors
     /// Fails if the file can't be used. Its old content then stays in force, and further calls do not read the file
@@ -76,12 +80,14 @@ impl<T> WatchedFile<T> {
         if !force && seen.stamp == now && (!seen.was_unreadable || is_unreadable()) {
             return Ok(None);
         }
-        if !force && now.is_some_and(|now| now.size == 0) && seen.emptied != now {
-            seen.emptied = now;
+        let may_be_unfinished = |now: Stamp| now.size == 0 || seen.stamp.is_some_and(|old| old.inode == now.inode);
+        let (last, count) = seen.postponed;
+        if !force && now.is_some_and(may_be_unfinished) && last != now && count < POSTPONED_MAX {
+            seen.postponed = (now, count + 1);
             return Ok(None);
         }
         // The stamp was taken before the file is read, so that the next call notices a change that happens in between.
-        (seen.stamp, seen.emptied, seen.was_unreadable) = (now, None, is_unreadable());
+        (seen.stamp, seen.postponed, seen.was_unreadable) = (now, (None, 0), is_unreadable());
         let (content, digest) = (self.parse)(&self.path)?;
         seen.digest = digest;
         Ok(Some(self.content.swap(Arc::new(content))))
@@ -106,6 +112,7 @@ pub(crate) fn digest(text: &str) -> String {
 mod tests {
     use super::*;
     use rustix::thread::{Uid, set_thread_uid};
+    use std::io::Write;
     use std::os::unix::fs::PermissionsExt;
 
     #[test]
@@ -120,8 +127,23 @@ mod tests {
         let watched = WatchedFile::open(file.path(), |path| Ok((std::fs::read(path)?, String::new()))).unwrap();
         // The clock of the file system advances in ticks.
         while write("new") == first {}
-        watched.reload(false).unwrap();
+        for _ in 0..2 {
+            watched.reload(false).unwrap();
+        }
         assert_eq!(*watched.content(), b"new");
+    }
+
+    #[test]
+    fn a_file_is_not_read_while_it_is_written_unless_that_never_ends() {
+        let mut file = tempfile::NamedTempFile::new().unwrap();
+        let watched = WatchedFile::open(file.path(), |path| Ok((std::fs::read(path)?, String::new()))).unwrap();
+        let mut append_and_reload = |text: &str| {
+            file.write_all(text.as_bytes()).unwrap();
+            watched.reload(false).unwrap();
+            String::from_utf8(watched.content().to_vec()).unwrap()
+        };
+        assert_eq!(["a", "b", ""].map(&mut append_and_reload), ["", "", "ab"]);
+        assert_eq!(["c", "d", "e", "f"].map(&mut append_and_reload), ["ab", "ab", "ab", "abcdef"]);
     }
 
     #[test]
@@ -135,12 +157,14 @@ mod tests {
             scope.spawn(|| {
                 // Root may read any file. For other users, this fails and is not needed.
                 let _ = set_thread_uid(Uid::from_raw(65534));
-                assert!(watched.reload(false).is_err());
+                assert!(watched.reload(false).and_then(|_| watched.reload(false)).is_err());
                 assert!(matches!(watched.reload(false), Ok(None)), "the error is reported once");
             });
         });
         set_mode(0o600);
-        watched.reload(false).unwrap();
+        for _ in 0..2 {
+            watched.reload(false).unwrap();
+        }
         assert_eq!(*watched.content(), b"new");
     }
 }
