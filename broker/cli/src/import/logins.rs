@@ -110,6 +110,11 @@ impl Logins {
             users.take().into_iter().for_each(Setting::ignore);
         }
         providers.extend(dynamic.map(|file| format!("dynamicSecurity: {}", quoted(file.take()))));
+        if let Some(file) = dynamic {
+            file.warn(
+                "Hermod only reads this file, and refuses the commands of `mosquitto_ctrl dynsec`; edit it instead",
+            );
+        }
         if let Some(rules) = rules.filter(|_| dynamic.is_some()) {
             rules.take();
             rules.warn("Hermod uses these rules only for clients that have no entry or group in dynamic security");

@@ -135,6 +135,12 @@ fn control() -> Pattern {
     Pattern::Filter("$CONTROL/#".into())
 }
 
+/// Returns the topics of the commands that change the plugin's file. Hermod can't execute them, and `mosquitto_ctrl`
+/// reports success unless they are refused.
+fn commands() -> Pattern {
+    Pattern::Filter("$CONTROL/dynamic-security/#".into())
+}
+
 /// Priority of a role or group without one.
 fn last() -> i64 {
     -1
@@ -276,8 +282,10 @@ impl DynamicSecurity {
         unsubscribe.extend(default.unsubscribe.map(|allow| FilterEntry::new(allow, Filters::All)));
         subscribe.push(FilterEntry::new(false, Filters::Within(control())));
         subscribe.push(FilterEntry::new(default.subscribe, Filters::All));
+        let mut publish = vec![Entry::new(false, commands())];
+        publish.extend(entries(AclKind::PublishClientSend, default.publish_client_send));
         Compiled {
-            publish: entries(AclKind::PublishClientSend, default.publish_client_send),
+            publish,
             retain: vec![Entry::allow_all()],
             receive: entries(AclKind::PublishClientReceive, default.publish_client_receive),
             subscribe: Some(subscribe),
@@ -382,6 +390,14 @@ mod tests {
         for allowed in ["$oshare/g/a", "$share/stream:s/a", "$share/stream:s/plain/open", "$share/g/plain/a"] {
             assert!(subscribes(&user, allowed), "{allowed}");
         }
+    }
+
+    #[test]
+    fn no_role_allows_commands_for_the_plugin() {
+        let file = r##"{"clients": [{"username": "u", "roles": [{"rolename": "admin"}]}],
+            "roles": [{"rolename": "admin", "acls": [{"acltype": "publishClientSend", "topic": "$CONTROL/#", "allow": true}]}]}"##;
+        let admin = Permissions::ruled(1, true, DynamicSecurity::parse(file).unwrap().compile("c", Some("u")));
+        assert!(!publishes(&admin, "$CONTROL/dynamic-security/v1") && publishes(&admin, "$CONTROL/own/v1"));
     }
 
     #[test]
