@@ -6,6 +6,7 @@ use serde_json::json;
 use std::io;
 use std::path::Path;
 use std::process::{Command, Output};
+use std::time::{SystemTime, UNIX_EPOCH};
 
 /// Imports a file of Mosquitto into a node. `broker/cli/src/import/database_test.rs` describes the files.
 fn import(node: &Node, file: &Path) -> io::Result<Output> {
@@ -104,6 +105,23 @@ fn the_data_goes_to_the_wanted_tenant() -> io::Result<()> {
     assert!(node.run(&["client", "old", "--end-session", "--yes"])?.0);
     let warnings = String::from_utf8_lossy(&import(&node, &file)?.stderr).into_owned();
     assert!(warnings.contains("left out the session of client \"old\""), "{warnings}");
+    Ok(())
+}
+
+#[test]
+fn a_shorter_maximum_expiry_applies_from_the_import_on() -> io::Result<()> {
+    const DAY: u64 = 86_400;
+    let node = Node::start(NodeSetup::default())?;
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).map_err(io::Error::other)?.as_secs();
+    for (number, days, is_kept) in [(1, 365, true), (2, 41, true), (3, 39, false)] {
+        let id = format!("device-{number}");
+        let state = json!({"expirySeconds": days * DAY, "asleepSinceMillis": (now - 40 * DAY) * 1000});
+        let data =
+            json!({"source": "0123456789abcdef", "sessions": [{"number": number, "clientId": id, "state": state}]});
+        assert_eq!(node.ask("POST /api/v1/import", &[], &data.to_string())?.0, 200);
+        let client = Client::connect(node.mqtt(), &Connect::persistent(Level::V5, &id))?;
+        assert_eq!(client.session_present(), is_kept, "an interval of {days} days");
+    }
     Ok(())
 }
 

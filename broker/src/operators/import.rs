@@ -187,15 +187,19 @@ impl Nodes {
     fn state_of(&self, id: &ClientKey, state: ForeignState) -> Result<ImportedState, AskError> {
         let (settings, owner) = (self.node.tenants.settings(&id.tenant), self.owner_of(id, &state));
         let received = state.received.into_iter().map(NonZeroU16::new).collect::<Option<_>>();
+        let expiry_secs = state.expiry_seconds.min(settings.max_session_expiry_seconds);
+        // A session keeps its end, unless that is further from now than this tenant allows.
+        let cut = u64::from(state.expiry_seconds - expiry_secs) * 1000;
+        let detached_at = state.asleep_since_millis.map(|since| WallMs(since.saturating_add(cut)));
         Ok(ImportedState {
             is_restored: false,
             has_empty_queue: false,
             is_paused: false,
             will_handling: WillHandling::Schedule,
             owner,
-            expiry_secs: state.expiry_seconds.min(settings.max_session_expiry_seconds),
+            expiry_secs,
             limits: settings.queue_limits(),
-            detached_at: state.asleep_since_millis.map(WallMs),
+            detached_at: detached_at.map(|at| at.min(self.node.clock.wall())),
             next_seq: state.next_number.max(1),
             sent_upto: state.sent_below,
             released: state.released,

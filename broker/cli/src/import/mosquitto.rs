@@ -135,7 +135,7 @@ fn broker(settings: &Section<'_>, file: &mut NodeFile) -> Result<(), String> {
         ("SessionInboxBytes", limit("max_queued_bytes", u64::MAX / 2)),
         ("MaxUserPayloadBytes", limit("max_packet_size", PACKET_MAX).into_iter().chain(of_payload).min()),
         ("MaxKeepAliveSeconds", settings.take_number("max_keepalive")),
-        ("MaxSessionExpirySeconds", expiry.transpose()?.map(|seconds| seconds.min(u32::MAX.into()))),
+        ("MaxSessionExpirySeconds", Some(expiry.transpose()?.unwrap_or(u64::MAX).min(u32::MAX.into()))),
         ("TotalPersistentSessions", settings.take_number("global_max_clients").filter(|count| *count > 0)),
     ] {
         file.set_some(&format!("tenantSettings.{key}"), number);
