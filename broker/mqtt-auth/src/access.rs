@@ -419,7 +419,10 @@ impl Access {
                 Answer::Accept(grant) => return self.accept(grant, index, info),
             }
         }
-        let has_name = !self.providers.is_empty() && info.username.as_ref().is_some_and(|name| !name.is_empty());
+        // Some firmware sends empty credentials instead of none.
+        let has_password = info.password.as_ref().is_some_and(|password| !password.is_empty());
+        let has_name =
+            !self.providers.is_empty() && info.username.as_ref().is_some_and(|it| !it.is_empty() || has_password);
         let refusal = match (why, self.anonymous) {
             (Some(why), _) if has_name || info.exchange.is_some() => Refusal::Invalid(why),
             _ if info.exchange.is_some() => Refusal::BadAuthenticationMethod,
