@@ -71,7 +71,8 @@ mqttServiceConfig:
         certFile:
         # PEM file with the certificate's unencrypted private key. Required if the listener is enabled.
         keyFile:
-        # PEM file with the CA certificates used to verify clients. Required unless clientAuth is NONE.
+        # PEM file with the CA certificates used to verify clients. Required unless clientAuth is NONE. If certFile has
+        # only the server's certificate, the node also takes its intermediate CAs from this file.
         trustCertsFile:
         # PEM file with revocation lists (CRLs) for client certificates. Empty: revocation is not checked.
         # The whole chain is checked, so the file needs a CRL from every CA up to the root. If one is missing, all

@@ -9,11 +9,13 @@ mod clients;
 mod legacy;
 mod limits;
 mod names;
+mod own_chain;
 mod revocation;
 mod servers;
 mod signatures;
 
 pub use clients::{ClientPolicy, DamagedAuthority, TrustedClients};
 pub use legacy::is_about_version_1;
+pub use own_chain::intermediates_of;
 pub use revocation::{ListExpiry, RevocationLists, UnusableList};
 pub use servers::TrustedServers;

@@ -234,7 +234,13 @@ fn build(
     known: Vec<CertificateDer<'static>>,
 ) -> Result<InForce, TlsError> {
     let TlsFiles { cert_file, key_file, trust_certs_file, crl_file, client_auth, legacy_certificates } = files;
-    let chain = certificates("certFile", cert_file)?;
+    let mut chain = certificates("certFile", cert_file)?;
+    // A listener without client certificates doesn't depend on `trustCertsFile`. For the others, it is checked below.
+    if let ([own], Some(Ok(known))) =
+        (&chain[..], trust_certs_file.as_ref().map(|it| certificates("trustCertsFile", it)))
+    {
+        chain.extend(base_tls::intermediates_of(own, &known));
+    }
     let validity = validity(&chain);
     let key = private_key(key_file)?;
     let identity = |source| TlsError::Identity { cert_file: cert_file.clone(), key_file: key_file.clone(), source };

@@ -171,6 +171,30 @@ impl Server {
     }
 }
 
+#[tokio::test]
+async fn a_lone_server_certificate_is_sent_with_its_intermediates_from_the_trust_file() {
+    let pki = Pki::new();
+    let authority = |name: &str, issuer: &CertifiedIssuer<'_, KeyPair>| {
+        let mut params = CertificateParams::new(Vec::new()).unwrap();
+        params.distinguished_name.push(DnType::CommonName, name);
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        CertifiedIssuer::signed_by(params, KeyPair::generate().unwrap(), issuer).unwrap()
+    };
+    let upper = authority("upper", &pki.authorities[0]);
+    let (lower, namesake, key) = (authority("lower", &upper), authority("lower", &upper), KeyPair::generate().unwrap());
+    let own = CertificateParams::new(vec!["localhost".to_owned()]).unwrap().signed_by(&key, &lower).unwrap();
+    pki.write("cert.pem", &own.pem());
+    pki.write("key.pem", &key.serialize_pem());
+    pki.write("trust.pem", &[pki.authorities[0].pem(), upper.pem(), namesake.pem(), lower.pem()].concat());
+    for auth in [ClientAuth::None, ClientAuth::Optional] {
+        let server = Server::new(Kind::Tls(pki.server(auth)));
+        let (connector, stream) = (pki.client(None), server.connect().await);
+        let (_, client) = tokio::join!(server.accept(), tls_client(&connector, stream));
+        let sent = [own.der(), lower.der(), upper.der()].map(Clone::clone);
+        assert_eq!(client.unwrap().get_ref().1.peer_certificates(), Some(&sent[..]));
+    }
+}
+
 async fn tls_client(connector: &TlsConnector, stream: TcpStream) -> std::io::Result<TlsStream<TcpStream>> {
     connector.connect(ServerName::try_from("localhost").unwrap(), stream).await
 }

@@ -75,6 +75,11 @@ pub(super) fn import<'a>(
                     auth.aclFile can allow them";
         imported.notes.push(note.to_owned());
     }
+    if logins.iter().any(|logins| logins.has_rules) {
+        let note = "Hermod refuses a client that may not publish to the topic of its will; check that your rules allow \
+                    these topics";
+        imported.notes.push(note.to_owned());
+    }
     if logins.iter().any(|logins| logins.has_named_topics) {
         let note = "a `pattern` with %c or %u allows nothing if that client ID or username contains `/`, as in \
                     Mosquitto 2.1; if such clients relied on it in Mosquitto 2.0, give their users `topic` lines";
@@ -245,6 +250,9 @@ impl Listener<'_> {
         };
         set("certFile", quoted(certificate.take()));
         set("keyFile", quoted(key.take()));
+        if let Some(authorities) = find("cafile") {
+            set("trustCertsFile", quoted(authorities.take()));
+        }
         // Without `require_certificate`, Mosquitto asks for no certificate.
         let Some(required) = required else {
             let names = ["use_identity_as_username", "use_subject_as_username"];
@@ -252,10 +260,8 @@ impl Listener<'_> {
             return named
                 .map_or(Ok(()), |it| Err(it.refusal("no client could connect without `require_certificate true`")));
         };
-        let authorities =
-            find("cafile").ok_or_else(|| required.refusal("name one PEM file with all authorities as cafile"))?;
+        find("cafile").ok_or_else(|| required.refusal("name one PEM file with all authorities as cafile"))?;
         required.take();
-        set("trustCertsFile", quoted(authorities.take()));
         set("clientAuth", "REQUIRED".to_owned());
         // Mosquitto accepts certificates of X.509 version 1.
         set("legacyCertificates", "true".to_owned());

@@ -66,6 +66,13 @@ fn listeners_files_and_limits_have_their_counterparts() {
 }
 
 #[test]
+fn sessions_never_expire_by_default_and_cafile_completes_the_chain() {
+    let (file, _) = import("listener 8883\nallow_anonymous true\ncertfile a\nkeyfile b\ncafile c\n", None).unwrap();
+    assert!(file.contains("MaxSessionExpirySeconds: 4294967295\n"), "{file}");
+    assert!(file.contains("trustCertsFile: c\n") && !file.contains("clientAuth"), "{file}");
+}
+
+#[test]
 fn every_setting_without_a_counterpart_is_reported() {
     let conf = "listener 1883\nallow_anonymous true\nlog_dest file a.log\nmax_inflight_bytes 9\nlistener 8080\nprotocol http_api\n";
     let (file, warnings) = import(conf, None).unwrap();
