@@ -6,7 +6,7 @@ use serde_json::json;
 use std::io;
 use std::path::Path;
 use std::process::{Command, Output};
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::UNIX_EPOCH;
 
 /// Imports a file of Mosquitto into a node. `broker/cli/src/import/database_test.rs` describes the files.
 fn import(node: &Node, file: &Path) -> io::Result<Output> {
@@ -21,7 +21,7 @@ fn import(node: &Node, file: &Path) -> io::Result<Output> {
 fn unexpired(version: &str, expiry: usize) -> io::Result<Vec<u8>> {
     let file = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("../broker/cli/testdata/mosquitto-{version}.db"));
     let mut bytes = std::fs::read(file)?;
-    let tomorrow = std::time::UNIX_EPOCH.elapsed().map_err(io::Error::other)?.as_secs() + 24 * 3600;
+    let tomorrow = UNIX_EPOCH.elapsed().map_err(io::Error::other)?.as_secs() + 24 * 3600;
     bytes[expiry..expiry + 8].copy_from_slice(&tomorrow.to_le_bytes());
     Ok(bytes)
 }
@@ -112,7 +112,7 @@ fn the_data_goes_to_the_wanted_tenant() -> io::Result<()> {
 fn a_shorter_maximum_expiry_applies_from_the_import_on() -> io::Result<()> {
     const DAY: u64 = 86_400;
     let node = Node::start(NodeSetup::default())?;
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).map_err(io::Error::other)?.as_secs();
+    let now = UNIX_EPOCH.elapsed().map_err(io::Error::other)?.as_secs();
     for (number, days, is_kept) in [(1, 365, true), (2, 41, true), (3, 39, false)] {
         let id = format!("device-{number}");
         let state = json!({"expirySeconds": days * DAY, "asleepSinceMillis": (now - 40 * DAY) * 1000});
