@@ -172,7 +172,7 @@ fn each_listener_keeps_its_own_files() {
         plugin /usr/lib/mosquitto_dynamic_security.so\n\
         plugin_opt_config_file dynamic.json\n";
     let (file, notes) = import(conf, None).unwrap();
-    assert_eq!(notes, [""; 0]);
+    assert!(matches!(&notes[..], [only] if only.contains("mosquitto_ctrl dynsec")), "{notes:?}");
     let wanted = "mqttServiceConfig:
   server:
     tcpListener:
@@ -216,7 +216,7 @@ fn a_plug_in_belongs_to_the_listeners_that_use_it() {
         plugin_use roles\n\
         allow_anonymous true\n";
     let (file, notes) = import(conf, None).unwrap();
-    assert_eq!(notes, [""; 0]);
+    assert!(matches!(&notes[..], [only] if only.contains("mosquitto_ctrl dynsec")), "{notes:?}");
     assert_eq!(file.matches("dynamicSecurity: dynamic.json").count(), 1, "{file}");
     assert!(file.contains("      tcp-1884:\n") && file.matches("allowAnonymous: true").count() == 2, "{file}");
 }
