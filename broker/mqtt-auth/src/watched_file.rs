@@ -7,10 +7,12 @@ use std::fs::File;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 /// Number of reloads that skip a file which keeps changing. Its edits must take effect nevertheless.
 const POSTPONED_MAX: u8 = 3;
+/// Time without a write after which such a file counts as complete.
+const QUIET: Duration = Duration::from_millis(250);
 
 /// Content of a file, and a digest by which nodes compare their files.
 pub(crate) type Parsed<T> = (T, String);
@@ -82,13 +84,18 @@ impl<T> WatchedFile<T> {
         }
         let may_be_unfinished = |now: Stamp| now.size == 0 || seen.stamp.is_some_and(|old| old.inode == now.inode);
         let (last, count) = seen.postponed;
-        if !force && now.is_some_and(may_be_unfinished) && last != now && count < POSTPONED_MAX {
-            seen.postponed = (now, count + 1);
+        let is_overdue = count >= POSTPONED_MAX && now.is_some_and(Stamp::is_quiet);
+        if !force && now.is_some_and(may_be_unfinished) && last != now && !is_overdue {
+            seen.postponed = (now, count.saturating_add(1));
             return Ok(None);
         }
-        // The stamp was taken before the file is read, so that the next call notices a change that happens in between.
-        (seen.stamp, seen.postponed, seen.was_unreadable) = (now, (None, 0), is_unreadable());
-        let (content, digest) = (self.parse)(&self.path)?;
+        let (parsed, was_unreadable) = ((self.parse)(&self.path), is_unreadable());
+        if !force && Stamp::of(&self.path) != now {
+            return Ok(None);
+        }
+        // The stamp was taken before the file was read, so that the next call notices a change in between.
+        (seen.stamp, seen.postponed, seen.was_unreadable) = (now, (None, 0), was_unreadable);
+        let (content, digest) = parsed?;
         seen.digest = digest;
         Ok(Some(self.content.swap(Arc::new(content))))
     }
@@ -99,6 +106,10 @@ impl Stamp {
         let metadata = std::fs::metadata(path).ok()?;
         let (changed, modified) = ((metadata.ctime(), metadata.ctime_nsec()), metadata.modified().ok());
         Some(Self { changed, modified, size: metadata.len(), inode: metadata.ino() })
+    }
+
+    fn is_quiet(self) -> bool {
+        self.modified.and_then(|at| at.elapsed().ok()).is_some_and(|age| age >= QUIET)
     }
 }
 
@@ -137,13 +148,34 @@ mod tests {
     fn a_file_is_not_read_while_it_is_written_unless_that_never_ends() {
         let mut file = tempfile::NamedTempFile::new().unwrap();
         let watched = WatchedFile::open(file.path(), |path| Ok((std::fs::read(path)?, String::new()))).unwrap();
-        let mut append_and_reload = |text: &str| {
+        let mut append_and_reload = |text: &str, modified| {
             file.write_all(text.as_bytes()).unwrap();
+            if !text.is_empty() {
+                file.as_file().set_modified(modified).unwrap();
+            }
             watched.reload(false).unwrap();
             String::from_utf8(watched.content().to_vec()).unwrap()
         };
-        assert_eq!(["a", "b", ""].map(&mut append_and_reload), ["", "", "ab"]);
-        assert_eq!(["c", "d", "e", "f"].map(&mut append_and_reload), ["ab", "ab", "ab", "abcdef"]);
+        let (quiet, busy) = (SystemTime::UNIX_EPOCH, SystemTime::now() + Duration::from_secs(3600));
+        assert_eq!(["a", "b", ""].map(|text| append_and_reload(text, busy)), ["", "", "ab"]);
+        assert_eq!(["c", "d", "e", "f"].map(|text| append_and_reload(text, quiet)), ["ab", "ab", "ab", "abcdef"]);
+        assert_eq!(["g"; 5].map(|text| append_and_reload(text, busy)), ["abcdef"; 5]);
+    }
+
+    #[test]
+    fn a_file_that_changes_while_it_is_read_does_not_count() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let read_during_write = |path: &Path| {
+            let content = std::fs::read(path)?;
+            if content == b"half" {
+                std::fs::write(path, "half and the rest")?;
+            }
+            Ok((content, String::new()))
+        };
+        let watched = WatchedFile::open(file.path(), read_during_write).unwrap();
+        std::fs::write(&file, "half").unwrap();
+        let contents = [(); 4].map(|()| watched.reload(false).map(|_| watched.content().len()).unwrap());
+        assert_eq!(contents, [0, 0, 0, 17]);
     }
 
     #[test]
