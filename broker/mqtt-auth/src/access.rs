@@ -221,7 +221,15 @@ impl Access {
     /// Returns the warnings about the options of the providers, at any listener.
     #[must_use]
     pub fn warnings(&self) -> BTreeSet<&'static str> {
-        self.all_providers().filter_map(|(_, provider)| provider.warning()).collect()
+        let is_bypassed = |access: &Self| {
+            let mut after_passwords = access.providers.iter().skip_while(|(name, _)| !checks_passwords(name));
+            after_passwords.any(|(_, provider)| provider.only_names())
+        };
+        let order = self.everywhere().any(is_bypassed).then_some(
+            "`certificate: {password: true}` comes after a provider of passwords, whose users can therefore log in with \
+             any certificate; move it to the start of `providers`",
+        );
+        self.all_providers().filter_map(|(_, provider)| provider.warning()).chain(order).collect()
     }
 
     /// Returns whether a login may give clients another tenant than the default one. The answer changes with the first
@@ -633,6 +641,10 @@ impl std::fmt::Debug for Access {
 /// Returns whether the provider with this name checks passwords against a list of users.
 fn has_accounts(provider: &str) -> bool {
     [ClusterAccounts::NAME, UsersFile::NAME, DynamicSecurityFile::NAME].contains(&provider)
+}
+
+fn checks_passwords(provider: &str) -> bool {
+    has_accounts(provider) || provider == HttpService::NAME
 }
 
 /// Returns whether a grant is for the user whom an earlier provider has named, see [`Answer::Named`].

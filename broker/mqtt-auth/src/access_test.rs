@@ -472,6 +472,15 @@ fn a_reload_holds_for_present_clients_or_changes_nothing() {
     assert!(access.permissions(&principal(None, "c")).may_connect());
 }
 
+#[test]
+fn a_certificate_that_needs_a_password_must_precede_the_users() {
+    let mut files = Files::new(&[("ann", "a")], None);
+    files.config.providers.push(ProviderSpec { name: "certificate".into(), options: json!({"password": true}) });
+    assert!(files.open().warnings().iter().any(|it| it.contains("any certificate")));
+    files.config.providers.reverse();
+    assert!(files.open().warnings().is_empty());
+}
+
 #[tokio::test]
 async fn an_empty_username_counts_as_none_and_an_empty_password_is_never_right() {
     let mut files = Files::new(&[("ann", "a")], None);

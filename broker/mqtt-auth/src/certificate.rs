@@ -71,6 +71,10 @@ impl Provider for Certificate {
         false
     }
 
+    fn only_names(&self) -> bool {
+        self.0.password
+    }
+
     async fn login(&self, info: &ConnectInfo) -> Answer {
         let Some(certificate) = &info.certificate else {
             return Answer::NotMine(Some("the client has no certificate, or a wrong password"));

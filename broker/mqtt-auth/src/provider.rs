@@ -63,6 +63,11 @@ pub trait Provider: Send + Sync + 'static {
         None
     }
 
+    /// Returns whether the provider leaves the check of passwords to the later ones, see [`Answer::Named`].
+    fn only_names(&self) -> bool {
+        false
+    }
+
     /// Returns whether the provider may accept clients for other tenants than the default one.
     fn has_tenants(&self) -> bool {
         true
