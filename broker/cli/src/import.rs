@@ -151,6 +151,12 @@ fn import_acl(source: &Path, text: &str, target: &Path) -> Result<(), CliError> 
              `- {allow: all, topics: \"#\"}`",
         );
     }
+    if translation.has_placeholders {
+        output::warn(
+            "a rule with ${clientid} or ${username} allows nothing if that name contains `/`; give such clients rules \
+             without placeholders",
+        );
+    }
     let (rules, word) = (count(translation.rules as u64, "rule"), management::words::shell(&target.to_string_lossy()));
     output::line(format_args!("translated {rules} into {}; apply them with `hermod acl set {word}`", target.display()))
 }

@@ -18,6 +18,8 @@ pub(super) struct Translation {
     pub(super) rules: usize,
     /// Whether a rule matches everything, so that EMQX's `authorization.no_match` does not matter.
     pub(super) is_complete: bool,
+    /// Whether a topic contains the client ID or the username.
+    pub(super) has_placeholders: bool,
 }
 
 /// Clients that have one of the usernames and one of the client ids. An empty list matches all.
@@ -61,7 +63,12 @@ pub(super) fn translate(text: &str) -> Result<Translation, Vec<String>> {
         }
         _ => false,
     });
-    if errors.is_empty() { Ok(Translation { yaml, rules: rules.len(), is_complete }) } else { Err(errors) }
+    let has_placeholders = yaml.contains("%c") || yaml.contains("%u");
+    if errors.is_empty() {
+        Ok(Translation { yaml, rules: rules.len(), is_complete, has_placeholders })
+    } else {
+        Err(errors)
+    }
 }
 
 /// Returns the filters that stand for the topic `all`. `#` does not match topics that begin with `$`, so these are
@@ -291,7 +298,7 @@ mod tests {
     #[test]
     fn translated_rules_decide_like_those_of_emqx() {
         let translation = translate(FILE).unwrap();
-        assert!(translation.is_complete && translation.rules == 9, "{translation:?}");
+        assert!(translation.is_complete && translation.has_placeholders && translation.rules == 9, "{translation:?}");
         let rules = Rules::parse(&translation.yaml).unwrap();
         for (user, client, action, topic, is_allowed) in [
             ("dashboard", "c", "subscribe", "$SYS/a", true),
