@@ -371,6 +371,20 @@ fn a_cluster_without_data_joins_the_other_one_by_itself() -> io::Result<()> {
 }
 
 #[test]
+fn a_cluster_gives_up_its_acl_rules_only_if_an_operator_says_so() -> io::Result<()> {
+    let (net, scratch) = (Net::loopback(4), TempDir::new()?);
+    let mut cluster = apart(&net, &scratch)?;
+    assert_eq!(cluster.ask(0, "PUT /api/v1/acl", r#"{"rules": "topic own/#"}"#)?.0, 200);
+    persistent(cluster.mqtt(2), "kept")?.disconnect()?;
+    meet(&mut cluster)?;
+    assert_eq!(refuses(&cluster)?, 0);
+    wait_until("the archive is created", LIMIT, || Ok(archive(&cluster, 0, &["create", "--yes"]).is_ok()))?;
+    cluster.wait_whole(LIMIT)?;
+    assert!(persistent(cluster.mqtt(1), "kept")?.session_present());
+    Ok(())
+}
+
+#[test]
 fn an_archived_subscriber_gets_the_archived_wills_however_long_the_import_takes() -> io::Result<()> {
     let (net, scratch) = (Net::loopback(2), TempDir::new()?);
     let mut cluster = Cluster::prepare(&net, ClusterSetup { voters: 1, ..ClusterSetup::of(2)? }, scratch.path())?;

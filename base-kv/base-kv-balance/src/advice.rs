@@ -66,8 +66,8 @@ impl Problem {
         match &self.kind {
             ProblemKind::NoMajority { to_do, .. } => to_do.clone(),
             ProblemKind::TwoLineages { .. } => vec![
-                "If both have sessions or retained messages, or both have only settings such as users, run `hermod \
-                 archive create` on a node of the cluster whose data is to be archived"
+                "If they don't merge within seconds, run `hermod archive create` on a node of the cluster whose data is \
+                 to be archived"
                     .into(),
             ],
             ProblemKind::NotFound { .. } => {

@@ -201,15 +201,21 @@ impl super::Host {
     /// # Errors
     /// Fails if a node can't be asked, or if the storage engine fails. Nothing has changed then.
     pub async fn meet(&self, other: &OtherLineage) -> Result<Met, ExecuteError> {
-        self.meet_ranked(other, Ordering::Equal).await
+        self.meet_ranked(other, Ordering::Equal, false).await
     }
 
     /// Like [`Self::meet`]. If both clusters have data, the one with the higher `precedence` keeps serving until an
-    /// operator chooses. [`Ordering::Greater`] means this one.
+    /// operator chooses. [`Ordering::Greater`] means this one. With `keeps_metadata`, this cluster also waits for an
+    /// operator if it has only metadata, and the other one has data.
     ///
     /// # Errors
     /// As [`Self::meet`].
-    pub async fn meet_ranked(&self, other: &OtherLineage, precedence: Ordering) -> Result<Met, ExecuteError> {
+    pub async fn meet_ranked(
+        &self,
+        other: &OtherLineage,
+        precedence: Ordering,
+        keeps_metadata: bool,
+    ) -> Result<Met, ExecuteError> {
         let inner = &self.inner;
         let (pairs, theirs) = inner.ask_other_cluster(other).await?;
         let Some((first, successor)) = pairs.first() else { return Ok(Met::GoesOn) };
@@ -237,8 +243,15 @@ impl super::Host {
         let mut theirs = Side::of(theirs.iter().filter(is_theirs).filter(|side| !side.left));
         // An earlier release does not report this.
         theirs.is_alone |= !theirs.knows_ranks && other.followers.is_empty();
+        let wait = |here| {
+            if here {
+                pairs.iter().for_each(|(replica, other)| replica.await_choice(*other));
+            }
+            Ok(Met::Waits { here })
+        };
         match decision(left, ours, theirs, smaller) {
             LineageDecision::GoOn => Ok(Met::GoesOn),
+            LineageDecision::GiveWay if keeps_metadata && ours.rank == Rank::Metadata => wait(true),
             LineageDecision::GiveWay => {
                 // The range that no node has reported may have data.
                 if let Some(error) = unanswered {
@@ -248,13 +261,7 @@ impl super::Host {
                 inner.leave(pairs, other, at_most, Cause::Outranked).await.map(|_| Met::GaveWay)
             }
             LineageDecision::Follow => inner.leave(pairs, other, left, Cause::Operator).await.map(|_| Met::Archived),
-            LineageDecision::Wait { here } => {
-                let here = if precedence.is_eq() { here } else { precedence.is_lt() };
-                if here {
-                    pairs.iter().for_each(|(replica, other)| replica.await_choice(*other));
-                }
-                Ok(Met::Waits { here })
-            }
+            LineageDecision::Wait { here } => wait(if precedence.is_eq() { here } else { precedence.is_lt() }),
         }
     }
 

@@ -3,12 +3,14 @@
 //!
 //! Sessions and retained messages outrank metadata (users, API tokens, bans, tenant settings and bridges), which
 //! outranks nothing. The cluster with the lower rank joins the other one automatically. If both have data, or both only
-//! metadata, an operator chooses which cluster is archived.
+//! metadata, an operator chooses which cluster is archived. So does one if ACL rules would be lost, because clients may
+//! do everything without them.
 
 use super::status::Status;
 use super::{lineage, shared_settings, shared_users};
 use base_kv::Host;
 use base_kv_api::{Met, OtherLineage};
+use mqtt_auth::Access;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -36,7 +38,7 @@ pub(crate) fn count_gossiped_metadata(host: &Host, data_dir: PathBuf) {
 
 /// Checks regularly whether gossip has found another cluster. Joins that cluster if it outranks this one, or if an
 /// operator has chosen to archive the data of this cluster. Ends when `stop` is cancelled.
-pub(crate) async fn run(status: Arc<Status>, stop: CancellationToken) {
+pub(crate) async fn run(status: Arc<Status>, access: Arc<Access>, stop: CancellationToken) {
     let mut seen: Option<(OtherLineage, Instant)> = None;
     let mut reminded: Option<Instant> = None;
     let mut waits = false;
@@ -61,7 +63,8 @@ pub(crate) async fn run(status: Arc<Status>, stop: CancellationToken) {
             continue;
         }
         let leader = status.name_of(other.leader.1);
-        match status.host.meet_ranked(&other, status.active_region.agent.precedence_over(other.leader.1)).await {
+        let precedence = status.active_region.agent.precedence_over(other.leader.1);
+        match status.host.meet_ranked(&other, precedence, access.has_cluster_rules()).await {
             Ok(Met::GoesOn) => {}
             Ok(Met::GaveWay) => info!(
                 other = leader,
@@ -80,9 +83,9 @@ pub(crate) async fn run(status: Arc<Status>, stop: CancellationToken) {
                     let waiting = if here { "this cluster" } else { "the other cluster" };
                     warn!(
                         other = leader,
-                        "this cluster is connected to the cluster of node {leader}, and both have sessions or retained \
-                         messages, or both have only settings such as users. So {waiting} stores nothing new until you \
-                         choose: run `hermod archive create` on a node of the cluster whose data is to be archived"
+                        "this cluster is connected to the cluster of node {leader}, and a merge would discard sessions, \
+                         retained messages or settings. So {waiting} stores nothing new until you choose: run `hermod \
+                         archive create` on a node of the cluster whose data is to be archived"
                     );
                 }
             }

@@ -44,6 +44,12 @@ impl Access {
         self.generation.fetch_add(1, Ordering::AcqRel);
     }
 
+    /// Returns whether the cluster has rules, even unreadable ones.
+    #[must_use]
+    pub fn has_cluster_rules(&self) -> bool {
+        !matches!(**self.cluster_rules.load(), ClusterRules::Absent)
+    }
+
     /// Returns `None` if the rules of the cluster are unreadable.
     pub(super) fn shared_rules(&self) -> Option<SharedRules> {
         let cluster = match &**self.cluster_rules.load() {
