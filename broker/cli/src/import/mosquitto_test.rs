@@ -173,7 +173,9 @@ fn each_listener_keeps_its_own_files() {
         plugin_opt_config_file dynamic.json\n";
     let (file, notes) = import(conf, None).unwrap();
     assert!(matches!(&notes[..], [only] if only.contains("mosquitto_ctrl dynsec")), "{notes:?}");
-    let wanted = "mqttServiceConfig:
+    let wanted = "tenantSettings:
+  MaxSessionExpirySeconds: 4294967295
+mqttServiceConfig:
   server:
     tcpListener:
       enable: true
