@@ -75,7 +75,8 @@ pub(super) fn import<'a>(
                     auth.aclFile can allow them";
         imported.notes.push(note.to_owned());
     }
-    if logins.iter().any(|logins| logins.has_rules) {
+    imported.has_rules = logins.iter().any(|logins| logins.has_rules);
+    if imported.has_rules {
         let note = "Hermod refuses a client that may not publish to the topic of its will; check that your rules allow \
                     these topics";
         imported.notes.push(note.to_owned());

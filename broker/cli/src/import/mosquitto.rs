@@ -13,6 +13,8 @@ pub(super) struct Imported {
     pub(super) file: NodeFile,
     /// Differences to Mosquitto that belong to no single line.
     pub(super) notes: Vec<String>,
+    /// Whether a listener has access rules.
+    pub(super) has_rules: bool,
     /// Files for `hermod bridge`, each with the name of its bridge.
     pub(super) bridges: Vec<(String, NodeFile)>,
     /// File with the sessions and retained messages of Mosquitto.
@@ -80,7 +82,13 @@ pub(super) fn convert(settings: &[Setting], port: Option<u16>, machine: &Machine
     let mut imported = Imported { database: database(&sections.broker), ..Imported::default() };
     broker(&sections.broker, &mut imported.file)?;
     let local_url = listeners::import(&sections, port, machine, &mut imported)?;
-    let local = if machine.has_bridges_in_node { Local::Inside } else { Local::Client(local_url.as_deref()) };
+    if imported.has_rules && !machine.has_bridges_in_node && !sections.bridges.is_empty() {
+        let note = "the bridges run in the node, where they are exempt from the ACL as in Mosquitto; `hermod bridge` \
+                    would need rules for its topics";
+        imported.notes.push(note.to_owned());
+    }
+    let is_inside = machine.has_bridges_in_node || imported.has_rules;
+    let local = if is_inside { Local::Inside } else { Local::Client(local_url.as_deref()) };
     for bridge in &sections.bridges {
         let Some(file) = bridges::convert(bridge, local, machine.host_name)? else { continue };
         match local {

@@ -73,6 +73,15 @@ fn sessions_never_expire_by_default_and_cafile_completes_the_chain() {
 }
 
 #[test]
+fn a_bridge_runs_in_the_node_if_rules_would_deny_its_topics() {
+    for (rules, is_inside) in [("", false), ("acl_file acl\n", true)] {
+        let conf = format!("listener 1883\npassword_file passwd\n{rules}connection up\naddress a\ntopic # out\n");
+        let imported = converted(&conf, None).unwrap().0;
+        assert_eq!((imported.file.has("bridges"), imported.bridges.is_empty()), (is_inside, is_inside));
+    }
+}
+
+#[test]
 fn every_setting_without_a_counterpart_is_reported() {
     let conf = "listener 1883\nallow_anonymous true\nlog_dest file a.log\nmax_inflight_bytes 9\nlistener 8080\nprotocol http_api\n";
     let (file, warnings) = import(conf, None).unwrap();
