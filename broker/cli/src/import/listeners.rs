@@ -75,6 +75,11 @@ pub(super) fn import<'a>(
                     auth.aclFile can allow them";
         imported.notes.push(note.to_owned());
     }
+    if listeners.iter().any(|listener| listener.protocol().starts_with("ws")) {
+        let note =
+            "Hermod accepts WebSocket clients only at the paths / and /mqtt; if yours use another one, set `wsPath`";
+        imported.notes.push(note.to_owned());
+    }
     imported.has_rules = logins.iter().any(|logins| logins.has_rules);
     if imported.has_rules {
         let note = "Hermod refuses a client that may not publish to the topic of its will; check that your rules allow \
