@@ -11,6 +11,7 @@ mod draft;
 mod pem;
 mod replace;
 mod text;
+mod watch;
 mod x509;
 pub mod yaml;
 
@@ -19,4 +20,5 @@ pub use draft::Draft;
 pub use pem::PemError;
 pub use replace::replace;
 pub use text::{FileError, TextError, decode, read};
+pub use watch::{FileChange, Watch};
 pub use x509::{AlternativeName, PublicKey, Validity, alternative_names, common_name, subject, validity};

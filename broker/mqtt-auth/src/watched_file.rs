@@ -2,17 +2,11 @@
 
 use crate::provider::ProviderError;
 use arc_swap::ArcSwap;
+use base_files::{FileChange, Watch};
 use parking_lot::Mutex;
 use std::fs::File;
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
-
-/// Number of reloads that skip a file which keeps changing. Its edits must take effect nevertheless.
-const POSTPONED_MAX: u8 = 3;
-/// Time without a write after which such a file counts as complete.
-const QUIET: Duration = Duration::from_millis(250);
 
 /// Content of a file, and a digest by which nodes compare their files.
 pub(crate) type Parsed<T> = (T, String);
@@ -27,22 +21,10 @@ pub(crate) struct WatchedFile<T> {
 }
 
 struct Seen {
-    stamp: Option<Stamp>,
-    /// The file at the last call that has put off reading it, and the number of such calls in a row.
-    postponed: (Option<Stamp>, u8),
+    watch: Watch,
     /// Whether the last attempt could not read the file. A change of its owner or mode does not show in the stamp.
     was_unreadable: bool,
     digest: String,
-}
-
-/// Properties by which a changed file is recognized.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Stamp {
-    /// Seconds and nanoseconds of the last change of status. Unlike the modification time, `cp -p` can't preserve it.
-    changed: (i64, i64),
-    modified: Option<SystemTime>,
-    size: u64,
-    inode: u64,
 }
 
 impl<T> WatchedFile<T> {
@@ -54,9 +36,9 @@ impl<T> WatchedFile<T> {
         path: &Path,
         parse: fn(&Path) -> Result<Parsed<T>, ProviderError>,
     ) -> Result<Self, ProviderError> {
-        let stamp = Stamp::of(path);
+        let watch = Watch::new(path);
         let (content, digest) = parse(path)?;
-        let seen = Mutex::new(Seen { stamp, postponed: (None, 0), was_unreadable: false, digest });
+        let seen = Mutex::new(Seen { watch, was_unreadable: false, digest });
         Ok(Self { path: path.to_owned(), parse, content: ArcSwap::from_pointee(content), seen })
     }
 
@@ -69,47 +51,31 @@ impl<T> WatchedFile<T> {
     }
 
     /// Reads the file again if it has changed, or in any case with `force`. Returns the old content if it was replaced.
-    /// A file that is empty or was edited in place may be incomplete, so it is read only if it is still the same at the
-    /// next call. Blocks on file I/O.
+    /// Skips a file that may still be written, see [`Watch`]. Blocks on file I/O.
     ///
     /// # Errors
     /// Fails if the file can't be used. Its old content then stays in force, and further calls do not read the file
     /// until it changes again, or becomes readable.
     pub(crate) fn reload(&self, force: bool) -> Result<Option<Arc<T>>, ProviderError> {
-        let now = Stamp::of(&self.path);
         let mut seen = self.seen.lock();
         let is_unreadable = || File::open(&self.path).is_err();
-        if !force && seen.stamp == now && (!seen.was_unreadable || is_unreadable()) {
+        if force {
+            seen.watch = Watch::new(&self.path);
+        } else {
+            match seen.watch.check() {
+                FileChange::Finished => {}
+                FileChange::None if seen.was_unreadable && !is_unreadable() => {}
+                FileChange::None | FileChange::Unfinished => return Ok(None),
+            }
+        }
+        seen.was_unreadable = is_unreadable();
+        let parsed = (self.parse)(&self.path);
+        if !force && seen.watch.has_changed() {
             return Ok(None);
         }
-        let may_be_unfinished = |now: Stamp| now.size == 0 || seen.stamp.is_some_and(|old| old.inode == now.inode);
-        let (last, count) = seen.postponed;
-        let is_overdue = count >= POSTPONED_MAX && now.is_some_and(Stamp::is_quiet);
-        if !force && now.is_some_and(may_be_unfinished) && last != now && !is_overdue {
-            seen.postponed = (now, count.saturating_add(1));
-            return Ok(None);
-        }
-        let (parsed, was_unreadable) = ((self.parse)(&self.path), is_unreadable());
-        if !force && Stamp::of(&self.path) != now {
-            return Ok(None);
-        }
-        // The stamp was taken before the file was read, so that the next call notices a change in between.
-        (seen.stamp, seen.postponed, seen.was_unreadable) = (now, (None, 0), was_unreadable);
         let (content, digest) = parsed?;
         seen.digest = digest;
         Ok(Some(self.content.swap(Arc::new(content))))
-    }
-}
-
-impl Stamp {
-    fn of(path: &Path) -> Option<Self> {
-        let metadata = std::fs::metadata(path).ok()?;
-        let (changed, modified) = ((metadata.ctime(), metadata.ctime_nsec()), metadata.modified().ok());
-        Some(Self { changed, modified, size: metadata.len(), inode: metadata.ino() })
-    }
-
-    fn is_quiet(self) -> bool {
-        self.modified.and_then(|at| at.elapsed().ok()).is_some_and(|age| age >= QUIET)
     }
 }
 
@@ -124,7 +90,8 @@ mod tests {
     use super::*;
     use rustix::thread::{Uid, set_thread_uid};
     use std::io::Write;
-    use std::os::unix::fs::PermissionsExt;
+    use std::os::unix::fs::{MetadataExt, PermissionsExt};
+    use std::time::{Duration, SystemTime};
 
     #[test]
     fn a_file_that_keeps_its_size_and_modification_time_is_read_again() {
