@@ -9,7 +9,7 @@ mod tickets;
 use crate::TlsPeer;
 use ::ring::digest::{self, Digest};
 use arc_swap::ArcSwap;
-use base_files::{CredentialError, Validity, common_name, validity};
+use base_files::{CredentialError, FileChange, Validity, Watch, common_name, validity};
 use base_tls::{ClientPolicy, ListExpiry, RevocationLists, TrustedClients};
 use rustls::crypto::ring;
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer};
@@ -95,6 +95,15 @@ pub struct TlsFiles {
     pub legacy_certificates: bool,
 }
 
+impl TlsFiles {
+    /// Iterates over the files, each with its key in the configuration.
+    fn named(&self) -> impl Iterator<Item = (&'static str, &PathBuf)> {
+        let optional = [("trustCertsFile", &self.trust_certs_file), ("crlFile", &self.crl_file)];
+        let optional = optional.into_iter().filter_map(|(what, file)| Some((what, file.as_ref()?)));
+        [("certFile", &self.cert_file), ("keyFile", &self.key_file)].into_iter().chain(optional)
+    }
+}
+
 /// TLS configuration of a listener for TLS 1.2 and 1.3, which is loaded again when its files change.
 ///
 /// Clients resume TLS sessions with tickets, so that a reconnect needs no signature and the server stores nothing per
@@ -106,6 +115,7 @@ pub struct Tls {
     /// File for [`Tls::save_authorities`].
     known_file: Option<PathBuf>,
     in_force: ArcSwap<InForce>,
+    watches: Mutex<Vec<Watch>>,
     /// Digest of the TLS files when they were last read, even if their content was refused. `None` if unreadable.
     seen: Mutex<Option<Digest>>,
     /// Reason why the current content of the files is not in force.
@@ -130,10 +140,11 @@ impl Tls {
 
     /// Like [`Self::load`]. The CAs in `known_file` count as removed unless they are still trusted.
     pub fn load_remembering(files: TlsFiles, known_file: Option<PathBuf>) -> Result<Arc<Self>, TlsError> {
+        let watches = Mutex::new(files.named().map(|(_, file)| Watch::new(file)).collect());
         let seen = Mutex::new(Some(content(&files)?));
         let known = known_file.as_deref().map(known::read).unwrap_or_default();
         let in_force = ArcSwap::from_pointee(build(&files, None, known)?);
-        Ok(Arc::new(Self { files, known_file, in_force, seen, refused: Mutex::default() }))
+        Ok(Arc::new(Self { files, known_file, in_force, watches, seen, refused: Mutex::default() }))
     }
 
     /// Stores the CAs that the listener trusts or has trusted, for [`Self::load_remembering`]. Blocks on file I/O.
@@ -144,6 +155,13 @@ impl Tls {
             (Some(file), Some(clients)) => known::write(file, clients.known_authorities()),
             _ => Ok(()),
         }
+    }
+
+    /// Returns whether a file may still be written. Call it once before each periodic reload. Blocks on file I/O.
+    pub fn has_unfinished_file(&self) -> bool {
+        let mut watches = self.watches.lock().unwrap_or_else(PoisonError::into_inner);
+        let changes: Vec<_> = watches.iter_mut().map(Watch::check).collect();
+        changes.contains(&FileChange::Unfinished)
     }
 
     /// Loads the TLS configuration again if the content of a file has changed, and returns whether that was the case.
@@ -217,9 +235,7 @@ impl Tls {
 /// Returns a digest of the content of all TLS files, to detect changes.
 fn content(files: &TlsFiles) -> Result<Digest, TlsError> {
     let mut context = digest::Context::new(&digest::SHA256);
-    let optional = [("trustCertsFile", &files.trust_certs_file), ("crlFile", &files.crl_file)];
-    let optional = optional.into_iter().filter_map(|(what, file)| Some((what, file.as_ref()?)));
-    for (what, file) in [("certFile", &files.cert_file), ("keyFile", &files.key_file)].into_iter().chain(optional) {
+    for (what, file) in files.named() {
         let unreadable = |error: std::io::Error| in_file(what, file)(CredentialError::File(error.into()));
         let content = std::fs::read(file).map_err(unreadable)?;
         context.update(&content.len().to_be_bytes());

@@ -195,6 +195,15 @@ async fn a_lone_server_certificate_is_sent_with_its_intermediates_from_the_trust
     }
 }
 
+#[test]
+fn a_file_that_is_written_in_place_is_unfinished_until_it_stays_the_same() {
+    let pki = Pki::new();
+    let tls = pki.server(ClientAuth::Require);
+    assert!(!tls.has_unfinished_file());
+    pki.write("trust.pem", &pki.authorities.each_ref().map(|it| it.pem()).concat());
+    assert_eq!([(); 2].map(|()| tls.has_unfinished_file()), [true, false]);
+}
+
 async fn tls_client(connector: &TlsConnector, stream: TcpStream) -> std::io::Result<TlsStream<TcpStream>> {
     connector.connect(ServerName::try_from("localhost").unwrap(), stream).await
 }

@@ -53,16 +53,16 @@ impl Reloader {
                 0 => Duration::MAX,
                 secs => Duration::from_secs(u64::from(secs)),
             };
-            let reloaded = tokio::select! {
+            let (reloaded, is_forced) = tokio::select! {
                 () = stop.cancelled() => return,
                 _ = hangup.recv() => {
                     self.reload_config();
-                    self.access.reload().map(|()| true)
+                    (self.access.reload().map(|()| true), true)
                 }
-                () = tokio::time::sleep(every) => self.access.reload_if_changed(),
+                () = tokio::time::sleep(every) => (self.access.reload_if_changed(), false),
             };
             self.apply_access(&reloaded);
-            if self.certificates.reload() {
+            if self.certificates.reload(is_forced) {
                 self.node.recheck_access();
             }
         }

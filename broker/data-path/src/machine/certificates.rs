@@ -30,6 +30,11 @@ pub trait PortCertificates: Send + Sync {
     /// files can't be used, the old certificates stay in force, and the error is returned only once.
     fn reload_if_changed(&self) -> Result<bool, String>;
 
+    /// Returns whether a file may still be written, so that a periodic reload has to wait.
+    fn has_unfinished_file(&self) -> bool {
+        false
+    }
+
     /// Stores which CAs the port has trusted, so that it still knows them after a restart.
     fn save_authorities(&self) -> std::io::Result<()> {
         Ok(())
@@ -55,6 +60,10 @@ pub trait PortCertificates: Send + Sync {
 impl PortCertificates for Tls {
     fn reload_if_changed(&self) -> Result<bool, String> {
         self.reload_if_changed().map_err(|error| error.to_string())
+    }
+
+    fn has_unfinished_file(&self) -> bool {
+        self.has_unfinished_file()
     }
 
     fn save_authorities(&self) -> std::io::Result<()> {
@@ -170,9 +179,10 @@ impl Certificates {
     }
 
     /// Loads the certificates again whose files have changed, and logs the result. Returns whether any were loaded.
-    pub fn reload(&self) -> bool {
+    /// Without `force`, skips a port whose files may still be written.
+    pub fn reload(&self, force: bool) -> bool {
         let mut has_changed = false;
-        for (port, certificates) in &self.0 {
+        for (port, certificates) in self.0.iter().filter(|(_, it)| force || !it.has_unfinished_file()) {
             match certificates.reload_if_changed() {
                 Ok(true) => {
                     save_authorities(port, &**certificates);
