@@ -94,6 +94,35 @@ fn a_trusted_certificate_that_is_expired_or_of_a_device_can_sign_no_client() -> 
 }
 
 #[test]
+fn hermod_logs_in_with_a_certificate_of_version_1_or_without_its_chain() -> io::Result<()> {
+    if lacks(&[Program::OpenSsl]) {
+        return Ok(());
+    }
+    let pki = Pki::new()?;
+    pki.issue("broker", "/CN=localhost", ("ca", 1), Some("subjectAltName=IP:127.0.0.1"))?;
+    pki.issue("old", "/CN=old", ("ca", 1), None)?;
+    pki.issue("factory", "/CN=factory", ("ca", 1), Some("basicConstraints=CA:TRUE"))?;
+    pki.issue("lone", "/CN=lone", ("factory", 1), Some("basicConstraints=CA:FALSE"))?;
+    let (port, [certificate, key, ca, both]) =
+        (free_port()?, ["broker.pem", "broker.key", "ca.pem", "both.pem"].map(|it| pki.path(it)));
+    fs::write(&both, fs::read_to_string(&ca)? + &fs::read_to_string(pki.path("factory.pem"))?)?;
+    let server = format!(
+        "tlsListener: {{ enable: true, host: 127.0.0.1, port: {port}, sslConfig: {{ certFile: {certificate}, keyFile: \
+         {key}, trustCertsFile: {ca}, clientAuth: REQUIRED, legacyCertificates: true }} }}"
+    );
+    let top = "auth: { providers: [certificate] }\n".to_owned();
+    let _node = Node::start(NodeSetup { server, top, ..NodeSetup::default() })?;
+    for name in ["old", "lone"] {
+        let [certificate, key] = ["pem", "key"].map(|kind| pki.path(&format!("{name}.{kind}")));
+        let line =
+            format!("pub -h 127.0.0.1 -p {port} --cafile {both} --cert {certificate} --key {key} -t a -m x -q 1");
+        let output = Command::new(hermod_tests::hermod()?).args(line.split(' ')).output()?;
+        assert!(output.status.success(), "{name}: {}", String::from_utf8_lossy(&output.stderr));
+    }
+    Ok(())
+}
+
+#[test]
 fn a_listener_accepts_a_valid_certificate_of_version_1_only_with_its_setting() -> io::Result<()> {
     if lacks(&[Program::OpenSsl, Program::MosquittoClients]) {
         return Ok(());

@@ -8,7 +8,9 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tokio_rustls::rustls::ClientConfig;
+use tokio_rustls::rustls::crypto::ring;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+use tokio_rustls::rustls::sign::{CertifiedKey, SingleCertAndKey};
 
 /// Certificates of a connection with TLS.
 #[derive(Clone, Debug)]
@@ -35,15 +37,14 @@ impl Tls {
 
     /// `untrusted` creates the error for CAs that can't be used.
     fn config(&self, untrusted: impl Fn(String) -> ClientError) -> Result<ClientConfig, ClientError> {
-        let trusted = self.trusted.as_deref().map(certificates).transpose()?;
-        let trusted = trusted.map_or_else(TrustedServers::of_system, TrustedServers::new);
+        let known = self.trusted.as_deref().map(certificates).transpose()?;
+        let trusted = known.clone().map_or_else(TrustedServers::of_system, TrustedServers::new);
         let builder =
             trusted.accepting_legacy(self.accepts_legacy).config().map_err(|error| untrusted(error.to_string()))?;
         let mut config = match &self.identity {
             Some((cert, key)) => {
-                let private = base_files::private_key(key).map_err(|error| unusable(key, &error))?;
-                let private = PrivateKeyDer::try_from(private).map_err(|error| unusable(key, &error))?;
-                builder.with_client_auth_cert(certificates(cert)?, private).map_err(|error| unusable(cert, &error))?
+                let identity = identity(cert, key, &known.unwrap_or_default())?;
+                builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(identity)))
             }
             None => builder.with_no_client_auth(),
         };
@@ -73,6 +74,23 @@ pub(crate) async fn handshake(
             why => why,
         })
     })
+}
+
+/// Reads the client's certificate and key. Adds the intermediate CAs in `known` to a certificate without a chain.
+fn identity(cert: &Path, key: &Path, known: &[CertificateDer<'_>]) -> Result<CertifiedKey, ClientError> {
+    let private = base_files::private_key(key).map_err(|error| unusable(key, &error))?;
+    let private = PrivateKeyDer::try_from(private).map_err(|error| unusable(key, &error))?;
+    let private = ring::sign::any_supported_type(&private).map_err(|error| unusable(key, &error))?;
+    let mut chain = certificates(cert)?;
+    if let [own] = &chain[..] {
+        chain.extend(base_tls::intermediates_of(own, known));
+    }
+    let identity = CertifiedKey::new(chain, private);
+    match identity.keys_match().map_err(std::io::Error::other) {
+        // rustls can't parse such a certificate, but the broker decides whether it is valid.
+        Err(error) if !base_tls::is_about_version_1(&error) => Err(unusable(cert, &error)),
+        _ => Ok(identity),
+    }
 }
 
 fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, ClientError> {
