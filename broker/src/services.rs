@@ -98,6 +98,7 @@ impl Services {
         service("bridges", stop, Arc::clone(&bridges).run(stopped()));
         let backups = Backups::new(parts, restores);
         service("restore guard", stop, backups.guard_restore(config.state_store.await_restore, stopped()));
+        service("import guard", stop, backups.guard_import(config.state_store.await_import, stopped()));
         service("abandoned restore", stop, backups.resume_abandoned(stopped()));
 
         let history = Arc::new(History::open(config.data_dir.clone(), node.run.node.to_string()));

@@ -1,12 +1,15 @@
 //! Tests of the import of sessions and retained messages from Mosquitto.
 
-use hermod_tests::wire::{Connect, Level};
-use hermod_tests::{Client, Node, NodeSetup, free_port, hermod};
+use base64ct::{Base64, Encoding};
+use hermod_tests::lab::{Cluster, ClusterSetup, Net};
+use hermod_tests::wire::{self, Connect, Level};
+use hermod_tests::{Client, Node, NodeSetup, free_port, hermod, wait_until};
 use serde_json::json;
 use std::io;
 use std::path::Path;
 use std::process::{Command, Output};
-use std::time::UNIX_EPOCH;
+use std::time::{Duration, UNIX_EPOCH};
+use tempfile::TempDir;
 
 /// Imports a file of Mosquitto into a node. `broker/cli/src/import/database_test.rs` describes the files.
 fn import(node: &Node, file: &Path) -> io::Result<Output> {
@@ -123,6 +126,48 @@ fn a_shorter_maximum_expiry_applies_from_the_import_on() -> io::Result<()> {
         assert_eq!(client.session_present(), is_kept, "an interval of {days} days");
     }
     Ok(())
+}
+
+#[test]
+fn clients_and_bridges_wait_for_an_awaited_import_only_once() -> io::Result<()> {
+    const LIMIT: Duration = Duration::from_secs(300);
+    let (net, scratch, remote) = (Net::loopback(2), TempDir::new()?, Node::start_default()?);
+    let mut there = Client::connect(remote.mqtt(), &Connect::persistent(Level::V5, "up"))?;
+    there.subscribe("commands/#", 1)?;
+    there.disconnect()?;
+    let mut there = Client::connect(remote.mqtt(), &Connect::clean(Level::V5, "centre"))?;
+    there.subscribe("readings", 1)?;
+    there.publish("commands/pump", "off", 1, false)?;
+    let topics = "[{topic: 'commands/#', direction: in}, {topic: readings}]";
+    let bridge = format!("-Dbridges={{up: {{remote: {{url: 'mqtt://{}'}}, topics: {topics}}}}}", remote.mqtt());
+    let arguments = vec!["-DstateStoreConfig.awaitImport=true".to_owned(), bridge];
+    let mut cluster = Cluster::prepare(&net, ClusterSetup { arguments, ..ClusterSetup::of(2)? }, scratch.path())?;
+    (0..2).try_for_each(|node| cluster.launch(node))?;
+    let (at, pump) = (cluster.mqtt(1), Connect::persistent(Level::V5, "pump"));
+    let until_code = |code| {
+        let probe = Connect::clean(Level::V5, "probe");
+        wait_until("the node decides", LIMIT, || Ok(Client::refused(at, &probe).is_ok_and(|it| it == code)))
+    };
+    until_code(0x88)?;
+
+    let mut packet = Vec::new();
+    wire::subscribe(&mut packet, Level::V5, 1, &[("commands/#", 1)]);
+    let subscriptions = [Base64::encode_string(&packet)];
+    let session =
+        json!({"number": 1, "clientId": "pump", "state": {"expirySeconds": 600}, "subscriptions": subscriptions});
+    for (sessions, is_last) in [(json!([]), false), (json!([session]), true)] {
+        assert_eq!(Client::refused(at, &pump)?, 0x88);
+        let part = json!({"source": "0123456789abcdef", "sessions": sessions, "isLast": is_last}).to_string();
+        wait_until("the part is imported", LIMIT, || {
+            Ok(cluster.ask(0, "POST /api/v1/import", &part)?.1.contains(r#""isUnfinished":false"#))
+        })?;
+    }
+    until_code(0)?;
+    let mut device = Client::connect(at, &pump)?;
+    device.publish("readings", "7", 1, false)?;
+    assert_eq!([device.message()?.payload, there.message()?.payload], ["off", "7"]);
+    cluster.kill(1).and_then(|()| cluster.launch(1))?;
+    until_code(0)
 }
 
 #[test]

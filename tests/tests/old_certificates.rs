@@ -116,7 +116,7 @@ fn hermod_logs_in_with_a_certificate_of_version_1_or_without_its_chain() -> io::
         let [certificate, key] = ["pem", "key"].map(|kind| pki.path(&format!("{name}.{kind}")));
         let line =
             format!("pub -h 127.0.0.1 -p {port} --cafile {both} --cert {certificate} --key {key} -t a -m x -q 1");
-        let output = Command::new(hermod_tests::hermod()?).args(line.split(' ')).output()?;
+        let output = Command::new(hermod()?).args(line.split(' ')).output()?;
         assert!(output.status.success(), "{name}: {}", String::from_utf8_lossy(&output.stderr));
     }
     Ok(())

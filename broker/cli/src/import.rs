@@ -42,7 +42,7 @@ use std::path::{Path, PathBuf};
 #[command(after_help = "Examples:
   hermod import /etc/mosquitto/mosquitto.conf
   hermod config check --config node.yml
-  hermod start --config node.yml
+  hermod start --config node.yml -D stateStoreConfig.awaitImport=true
   hermod import /var/lib/mosquitto/mosquitto.db --config node.yml
   hermod import /etc/emqx/acl.conf")]
 pub struct ImportArgs {
@@ -128,8 +128,8 @@ pub fn import(args: &ImportArgs, check_files: CheckFiles) -> Result<(), CliError
     }
     match imported.database {
         Some(database) => output::line(format_args!(
-            "when Mosquitto is stopped and Hermod runs, bring the sessions and retained messages over with `hermod import \
-             {} --config {output}`. Block the MQTT ports until then, or the imported sessions miss messages",
+            "to keep the sessions and retained messages, stop Mosquitto, run `hermod start --config {output} -D \
+             stateStoreConfig.awaitImport=true`, and then `hermod import {} --config {output}`",
             database.display()
         )),
         None => Ok(()),

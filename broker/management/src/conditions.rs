@@ -208,6 +208,14 @@ conditions! {
             "Run `hermod restore FILE`, or repeat it if it was interrupted. For a cluster without a backup, remove \
              stateStoreConfig.awaitRestore",
         );
+    // Only the import's own messages pass.
+    AwaitingImport "awaiting_import" =>
+        row("import", Critical, Cluster, "this node accepts no clients and no messages until a database is imported")
+        .blocks(&[Ready, Connect, Publish, Will])
+        .remedy(
+            "Run `hermod import mosquitto.db`, or repeat it if it was interrupted. To start without that data, remove \
+             stateStoreConfig.awaitImport",
+        );
     // A client would trigger the will of its connection to the lost region.
     Promoting "promoting" =>
         row("region", Critical, Cluster, "this node accepts no clients until the promotion of a region is complete")

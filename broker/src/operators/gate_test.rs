@@ -15,10 +15,21 @@ use std::time::Duration;
 use tokio::time::timeout;
 
 /// Conditions that must keep this node from acknowledging a message. The others must not.
-const BLOCK_MESSAGES: [Condition; 5] =
-    [Condition::AccessUnknown, Condition::Starting, Condition::Restoring, Condition::Promoting, Condition::NoLease];
-const BLOCK_WILLS: [Condition; 4] =
-    [Condition::AccessUnknown, Condition::Restoring, Condition::Promoting, Condition::NoLease];
+const BLOCK_MESSAGES: [Condition; 6] = [
+    Condition::AccessUnknown,
+    Condition::Starting,
+    Condition::Restoring,
+    Condition::AwaitingImport,
+    Condition::Promoting,
+    Condition::NoLease,
+];
+const BLOCK_WILLS: [Condition; 5] = [
+    Condition::AccessUnknown,
+    Condition::Restoring,
+    Condition::AwaitingImport,
+    Condition::Promoting,
+    Condition::NoLease,
+];
 
 fn set(node: &Node, condition: Condition, holds: bool) {
     match (condition, holds) {
@@ -52,8 +63,8 @@ async fn a_blocked_request_is_refused_and_reaches_nobody() {
         let request = |entrance| by_request(&node, entrance, condition.name());
         let answers = <[_; 2]>::from(tokio::join!(request(Entrance::Http), request(Entrance::Import)));
         set(&node, condition, false);
-        for answer in answers {
-            if BLOCK_MESSAGES.contains(&condition) {
+        for (answer, is_import) in answers.into_iter().zip([false, true]) {
+            if BLOCK_MESSAGES.contains(&condition) && !(is_import && condition == Condition::AwaitingImport) {
                 assert!(matches!(&answer, Err(AskError::Failed(why)) if *why == condition.alarm().why), "{answer:?}");
             } else {
                 assert!(answer.unwrap());
@@ -127,7 +138,9 @@ async fn each_condition_gives_its_answer_to_connect() {
         let expected = match condition {
             Condition::Starting | Condition::StartingWithoutQuorum | Condition::AccessUnknown => None,
             Condition::Drained | Condition::Standby => Some(UseAnotherServer),
-            Condition::Restoring | Condition::Promoting | Condition::NoLease => Some(ServerUnavailable),
+            Condition::Restoring | Condition::AwaitingImport | Condition::Promoting | Condition::NoLease => {
+                Some(ServerUnavailable)
+            }
             _ => Some(Success),
         };
         assert_eq!(code, expected, "{condition:?}");

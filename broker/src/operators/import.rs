@@ -55,10 +55,15 @@ impl Nodes {
     /// Adds a part of the data of another broker to a tenant. Fails if the tenant is deleted meanwhile.
     pub(super) async fn import(&self, tenant: &TenantId, data: ForeignData) -> Result<ImportResult, AskError> {
         let earlier = Deletions::learn(&self.metadata.store, Some(tenant.as_str())).await?;
+        let is_last = data.is_last;
         let imported = Box::pin(self.add_foreign(tenant, data)).await;
         // A request that has failed may have added data too.
         Deletions::learn(&self.metadata.store, Some(tenant.as_str())).await?.refuse_new(&earlier, "import")?;
-        Ok(ImportResult { deletions: Some(earlier.ids()), ..imported? })
+        let imported = imported?;
+        if is_last && !imported.is_unfinished {
+            self.services.backups.end_import().await?;
+        }
+        Ok(ImportResult { deletions: Some(earlier.ids()), ..imported })
     }
 
     async fn add_foreign(&self, tenant: &TenantId, data: ForeignData) -> Result<ImportResult, AskError> {

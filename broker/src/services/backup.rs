@@ -19,6 +19,7 @@
 //!
 //! These rules need a quorum in every range. Without one, [`survivors`] saves what is left.
 
+mod awaited_import;
 mod balancers;
 mod connected;
 mod convert;

@@ -230,7 +230,7 @@ impl Bridges {
             Ok(())
         });
         changed.await?;
-        if !self.node.conditions.has(Condition::Restoring) {
+        if !self.are_held() {
             warn_of_missed(&self.until_subscribed(vec![bridge.clone()]).await);
         }
         // By then, the other nodes use the new routes too.
@@ -252,17 +252,21 @@ impl Bridges {
     pub(crate) async fn start_before_serving(&self) {
         self.may_run.store(true, Ordering::Release);
         self.changed.notify_one();
-        // The end of a restore subscribes, and no message is accepted until then.
-        let is_restoring = || self.node.conditions.has(Condition::Restoring);
-        if !is_restoring() {
+        if !self.are_held() {
             self.until_subscribed(self.definitions().into_values().collect()).await;
         }
-        if !is_restoring() {
+        // The end of a restore subscribes, and no message is accepted until then.
+        if !self.node.conditions.has(Condition::Restoring) {
             self.subscribe_unattended().await;
         }
     }
 
-    /// Subscribes for the bridges that no node runs yet, because a restore is in progress, or because the leader's
+    /// Returns whether no bridge may run, because incoming messages would miss the sessions of a restore or an import.
+    fn are_held(&self) -> bool {
+        [Condition::Restoring, Condition::AwaitingImport].into_iter().any(|it| self.node.conditions.has(it))
+    }
+
+    /// Subscribes for the bridges that no node runs yet, because they are held, or because the leader's
     /// configuration lacks them.
     pub(super) async fn subscribe_unattended(&self) {
         let missing = self.definitions().into_values().filter(|bridge| self.misses_messages(bridge));
@@ -374,8 +378,7 @@ impl Bridges {
 
     fn start_and_stop(&self, definitions: &BTreeMap<String, Definition>, filters: &RemoteFilters, faults: &mut Faults) {
         let (node, waiting, mut running) = (&self.node, self.waiting(), self.running.lock());
-        // During a restore, incoming messages would miss the sessions that have no routes yet.
-        let may_run = self.may_run.load(Ordering::Acquire) && !node.conditions.has(Condition::Restoring);
+        let may_run = self.may_run.load(Ordering::Acquire) && !self.are_held();
         let is_here = |bridge: &&Definition| {
             may_run && !waiting.contains(&bridge.name) && node.inbox.leads_session(&bridge.session)
         };

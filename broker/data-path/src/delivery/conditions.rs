@@ -1,5 +1,6 @@
 //! The conditions that are set on this node, such as `Drained`. `management/src/conditions.rs` says what each blocks.
 
+use super::gate::Entrance;
 use super::lease::Lease;
 use base_types::Clock;
 use management::model::Alarm;
@@ -80,13 +81,22 @@ impl Conditions {
         Self::first_blocking(self.current(), activity)
     }
 
-    /// Returns the first condition that keeps a bridge from connecting. Bridges subscribe before a start or a restore
-    /// ends.
+    /// Returns the first condition that keeps a bridge from connecting. Bridges subscribe before a start, a restore
+    /// or an import ends.
     pub(crate) fn blocking_bridges(&self) -> Option<Condition> {
-        Self::first_blocking(
-            self.current() & !(bit(Condition::Starting) | bit(Condition::Restoring)),
-            Activity::Connect,
-        )
+        let exempt = bit(Condition::Starting) | bit(Condition::Restoring) | bit(Condition::AwaitingImport);
+        Self::first_blocking(self.current() & !exempt, Activity::Connect)
+    }
+
+    /// Returns the first condition that blocks the messages of an entrance.
+    #[inline]
+    pub(crate) fn blocking_entrance(&self, entrance: Entrance) -> Option<Condition> {
+        let (activity, exempt) = match entrance {
+            Entrance::Mqtt | Entrance::Http => (Activity::Publish, 0),
+            Entrance::Will => (Activity::Will, 0),
+            Entrance::Import => (Activity::Publish, bit(Condition::AwaitingImport)),
+        };
+        Self::first_blocking(self.current() & !exempt, activity)
     }
 
     #[inline]

@@ -10,7 +10,7 @@ use super::streams::StreamRefusal;
 use crate::tenants::Tenant;
 use crate::tenants::quotas::{Quota, Shortage};
 use base_types::{Message, QoS};
-use management::{Activity, Condition};
+use management::Condition;
 use std::time::Instant;
 use tokio::time::timeout;
 
@@ -25,10 +25,6 @@ pub enum Entrance {
 }
 
 impl Entrance {
-    fn activity(self) -> Activity {
-        if self == Self::Will { Activity::Will } else { Activity::Publish }
-    }
-
     /// Returns whether quotas and streams can refuse a message. Wills and imported messages are exempt, because a
     /// broker has accepted them before.
     fn has_quotas(self) -> bool {
@@ -127,7 +123,7 @@ impl Node {
     /// Returns a pass for messages that arrived at `since`, without waiting.
     #[inline]
     pub(crate) fn pass(&self, entrance: Entrance, tenant: &Tenant, now: Instant, since: Instant) -> Pass {
-        let closed = match self.conditions.blocking(entrance.activity()) {
+        let closed = match self.conditions.blocking_entrance(entrance) {
             Some(condition) => Some(Closed::Condition(condition)),
             None => (!self.confirmation.covers(now, since)).then_some(Closed::Unconfirmed),
         };
@@ -143,17 +139,16 @@ impl Node {
 
     /// Waits, without a time limit, until the gate is open for messages that arrived at `since`.
     pub(crate) async fn until_open(&self, entrance: Entrance, since: Instant) {
-        self.conditions.until(|conditions| conditions.blocking(entrance.activity()).is_none()).await;
+        self.conditions.until(|conditions| conditions.blocking_entrance(entrance).is_none()).await;
         self.confirmation.wait(&*self.clock, since).await;
     }
 
     /// Fails if a condition blocks an entrance. Waits up to [`FRESH_WAIT`] if it is brief, or the node is starting.
     pub async fn check_conditions(&self, entrance: Entrance) -> Result<(), Closed> {
-        let activity = entrance.activity();
-        let is_decided =
-            |it: &Conditions| it.blocking(activity) != Some(Condition::Starting) && !it.blocks_briefly(activity);
+        let ends_soon = |condition: Condition| condition == Condition::Starting || condition.row().is_brief;
+        let is_decided = |it: &Conditions| !it.blocking_entrance(entrance).is_some_and(ends_soon);
         drop(timeout(FRESH_WAIT, self.conditions.until(is_decided)).await);
-        self.conditions.blocking(activity).map_or(Ok(()), |condition| Err(Closed::Condition(condition)))
+        self.conditions.blocking_entrance(entrance).map_or(Ok(()), |condition| Err(Closed::Condition(condition)))
     }
 
     /// Returns a permit for a single message. With QoS 1 or 2, and for a retained message or a will, waits up to

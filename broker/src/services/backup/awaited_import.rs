@@ -1,0 +1,38 @@
+//! Keeps clients and bridges away until the data of another broker is imported (`stateStoreConfig.awaitImport`).
+
+use super::Backups;
+use crate::services::errors::not_agreed;
+use management::{AskError, Condition};
+use serde_json::json;
+use std::sync::Arc;
+use tokio_util::sync::CancellationToken;
+
+/// Name of the shared setting that an awaited import leaves when it is complete.
+const IMPORTED: &str = "imported";
+
+impl Backups {
+    /// With `awaits`, blocks this node from now on. Returns the task that unblocks it, which runs until `stop`.
+    pub(crate) fn guard_import(&self, awaits: bool, stop: CancellationToken) -> impl Future<Output = ()> + use<> {
+        let (node, notes) = (Arc::clone(&self.node), Arc::clone(&self.notes));
+        let mut changes = notes.entries();
+        let update =
+            move || node.conditions.set(Condition::AwaitingImport, awaits && notes.get(IMPORTED).value.is_null());
+        // The listeners may open before the task runs.
+        update();
+        async move {
+            while let Some(Ok(())) = stop.run_until_cancelled(changes.changed()).await {
+                update();
+            }
+        }
+    }
+
+    /// Unblocks all nodes, because an import is complete.
+    pub(crate) async fn end_import(&self) -> Result<(), AskError> {
+        if self.node.conditions.has(Condition::AwaitingImport) {
+            self.notes.set(IMPORTED, json!(true)).await.map_err(not_agreed)?;
+            // The caller may connect clients at once, before the task sees the change.
+            self.node.conditions.set(Condition::AwaitingImport, false);
+        }
+        Ok(())
+    }
+}
