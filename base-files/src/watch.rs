@@ -25,7 +25,7 @@ pub struct Watch {
 pub enum FileChange {
     /// The file is as it was.
     None,
-    /// The file is empty or was edited in place, and has changed since the previous check.
+    /// The file has changed since the previous check. Even a new file may still be written.
     Unfinished,
     /// The file has changed, and can be read.
     Finished,
@@ -52,12 +52,12 @@ impl Watch {
     pub fn check(&mut self) -> FileChange {
         let now = Stamp::of(&self.path);
         if now == self.finished {
+            self.postponed = (None, 0);
             return FileChange::None;
         }
-        let may_be_unfinished = |now: Stamp| now.size == 0 || self.finished.is_some_and(|old| old.inode == now.inode);
         let (last, count) = self.postponed;
         let is_overdue = count >= POSTPONED_MAX && now.is_some_and(Stamp::is_quiet);
-        if now.is_some_and(may_be_unfinished) && last != now && !is_overdue {
+        if (count == 0 || last != now) && !is_overdue {
             self.postponed = (now, count.saturating_add(1));
             return FileChange::Unfinished;
         }

@@ -270,8 +270,8 @@ impl Access {
         self.read_again(true).map(drop)
     }
 
-    /// Reads the files again that have changed since they were last read. Returns whether there was one. A file that
-    /// is empty or was edited in place counts only if it is still the same at the next call. Blocks on file I/O.
+    /// Reads the files again that have changed since they were last read. Returns whether there was one. A change
+    /// counts only if the file is still the same at the next call. Blocks on file I/O.
     ///
     /// # Errors
     /// Returns the errors of [`Access::reload`]. After an error, further calls return `Ok(false)` until a file changes

@@ -56,6 +56,12 @@ fn accepted(user: Option<&str>) -> Result<Option<String>, Refusal> {
     Ok(user.map(str::to_owned))
 }
 
+/// Reloads the changed files, which the first check only notices.
+fn check_twice(access: &Access) -> Result<bool, AccessError> {
+    assert!(!access.reload_if_changed()?);
+    access.reload_if_changed()
+}
+
 fn users_in(path: &Path) -> ProviderSpec {
     ProviderSpec { name: "users".into(), options: json!(path) }
 }
@@ -87,10 +93,8 @@ impl Files {
         Self { directory, config }
     }
 
-    /// Replaces a file atomically.
     fn write(&self, name: &str, text: &str) {
-        std::fs::write(self.path("draft"), text).unwrap();
-        std::fs::rename(self.path("draft"), self.path(name)).unwrap();
+        std::fs::write(self.directory.path().join(name), text).unwrap();
     }
 
     fn path(&self, name: &str) -> PathBuf {
@@ -448,17 +452,17 @@ fn a_reload_holds_for_present_clients_or_changes_nothing() {
     let who = principal(Some("ann"), "c");
     let before = access.permissions(&who);
     assert_eq!(before.generation(), access.generation());
-    assert!(!access.reload_if_changed().unwrap());
+    assert!(!check_twice(&access).unwrap());
 
     files.write("acl.yml", "rules:\n- {allow: all, topics: 'b/#'}\n- {allow: nonsense, topics: x}\n");
-    let error = access.reload_if_changed().unwrap_err().to_string();
+    let error = check_twice(&access).unwrap_err().to_string();
     assert!(error.contains("acl.yml") && error.contains("rule 2"), "{error}");
     assert_eq!(before.generation(), access.generation());
     assert!(access.permissions(&who).may_publish(&topic("a/1"), Q1, false));
-    assert!(!access.reload_if_changed().unwrap(), "the same mistake must be reported only once");
+    assert!(!check_twice(&access).unwrap(), "the same mistake must be reported only once");
 
     files.write("acl.yml", "rules:\n- {allow: all, topics: 'b/#'}\n");
-    assert!(access.reload_if_changed().unwrap());
+    assert!(check_twice(&access).unwrap());
     assert!(access.generation() > before.generation());
     let after = access.permissions(&who);
     assert_eq!(after.generation(), access.generation());
@@ -516,13 +520,13 @@ async fn a_mistake_in_the_rules_does_not_keep_a_removed_user() {
     let access = files.open();
     files.write("acl.yml", "rules: nonsense");
     files.write("users", &format!("bob:{}\n", hash_password(b"b", HashCost::minimal()).unwrap()));
-    assert!(access.reload_if_changed().unwrap_err().to_string().contains("acl.yml"));
+    assert!(check_twice(&access).unwrap_err().to_string().contains("acl.yml"));
     let ann = login(&access, &connect(Some("ann"), "a", THERE)).await;
     assert_eq!(ann, Err(Refusal::BadCredentials));
     assert_eq!(login(&access, &connect(Some("bob"), "b", THERE)).await, accepted(Some("bob")));
     assert!(access.permissions(&principal(Some("bob"), "c")).may_publish(&topic("a/1"), Q1, false), "the old rules");
     files.write("users", "# nobody\n");
-    assert!(access.reload_if_changed().is_err(), "the rules are still invalid");
+    assert!(check_twice(&access).is_err(), "the rules are still invalid");
 }
 
 #[test]
@@ -530,8 +534,9 @@ fn correcting_one_file_does_not_apply_another_that_was_just_emptied() {
     let files = Files::new(&[("ann", "a")], Some("rules:\n- {allow: all, topics: 'a/#'}\n"));
     let access = files.open();
     files.write("acl.yml", "rules: nonsense");
-    assert!(access.reload_if_changed().is_err());
+    assert!(check_twice(&access).is_err());
     files.write("acl.yml", "rules:\n- {allow: all, topics: 'b/#'}\n");
+    assert!(!access.reload_if_changed().unwrap());
     files.write("users", "");
     assert!(access.reload_if_changed().unwrap());
     assert!(access.permissions(&principal(Some("ann"), "c")).may_connect());
@@ -545,9 +550,9 @@ fn a_corrected_jwt_secret_counts_as_a_change() {
     files.config.providers = vec![ProviderSpec { name: "jwt".into(), options }];
     let access = files.open();
     files.write("secret", "short");
-    assert!(access.reload_if_changed().is_err());
+    assert!(check_twice(&access).is_err());
     files.write("secret", &"b".repeat(32));
-    assert!(access.reload_if_changed().unwrap());
+    assert!(check_twice(&access).unwrap());
 }
 
 #[test]

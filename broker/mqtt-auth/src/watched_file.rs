@@ -130,6 +130,16 @@ mod tests {
     }
 
     #[test]
+    fn a_file_that_is_removed_and_written_again_is_not_read_meanwhile() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let watched = WatchedFile::open(file.path(), |path| Ok((std::fs::read(path)?, String::new()))).unwrap();
+        std::fs::remove_file(&file).unwrap();
+        assert!(matches!(watched.reload(false), Ok(None)));
+        std::fs::write(&file, "half").unwrap();
+        assert!(matches!(watched.reload(false), Ok(None)));
+    }
+
+    #[test]
     fn a_file_that_changes_while_it_is_read_does_not_count() {
         let file = tempfile::NamedTempFile::new().unwrap();
         let read_during_write = |path: &Path| {

@@ -58,7 +58,7 @@ async fn a_client_has_the_users_and_rules_of_its_listener_only() {
     assert_eq!((here.client.as_str(), there.client.as_str()), ("c", "ann"));
     // A changed file applies to the clients of its listener.
     lan.write("acl.yml", "rules: [{deny: all, topics: 'plant/#'}]");
-    assert!(access.reload_if_changed().unwrap());
+    assert_eq!([(); 2].map(|()| access.reload_if_changed().unwrap()), [false, true]);
     assert_eq!((may(&here), may(&there)), ((false, true), (false, false)));
 }
 
