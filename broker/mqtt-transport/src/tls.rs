@@ -127,6 +127,8 @@ pub struct Tls {
 struct InForce {
     config: Arc<ServerConfig>,
     validity: Option<Validity>,
+    /// Whether the node sends intermediate CAs.
+    has_chain: bool,
     clients: Option<Arc<TrustedClients>>,
     /// Number of times that the files were loaded again.
     generation: u64,
@@ -251,12 +253,15 @@ fn build(
 ) -> Result<InForce, TlsError> {
     let TlsFiles { cert_file, key_file, trust_certs_file, crl_file, client_auth, legacy_certificates } = files;
     let mut chain = certificates("certFile", cert_file)?;
-    // A listener without client certificates doesn't depend on `trustCertsFile`. For the others, it is checked below.
-    if let ([own], Some(Ok(known))) =
-        (&chain[..], trust_certs_file.as_ref().map(|it| certificates("trustCertsFile", it)))
-    {
-        chain.extend(base_tls::intermediates_of(own, &known));
+    if let ([own], Some(file)) = (&chain[..], trust_certs_file) {
+        match certificates("trustCertsFile", file) {
+            Ok(known) => chain.extend(base_tls::intermediates_of(own, &known)),
+            Err(error) if previous.is_some_and(|previous| previous.has_chain) => return Err(error),
+            // Without client certificates, the listener may not need this file. With them, it is checked below.
+            Err(_) => {}
+        }
     }
+    let has_chain = chain.len() > 1;
     let validity = validity(&chain);
     let key = private_key(key_file)?;
     let identity = |source| TlsError::Identity { cert_file: cert_file.clone(), key_file: key_file.clone(), source };
@@ -293,7 +298,7 @@ fn build(
     config.session_storage = Arc::new(rustls::server::NoServerSessionStorage {});
     config.send_tls13_tickets = 1;
     let generation = previous.map_or(0, |previous| previous.generation + 1);
-    Ok(InForce { config: Arc::new(config), validity, clients, generation })
+    Ok(InForce { config: Arc::new(config), validity, has_chain, clients, generation })
 }
 
 /// Returns a function that adds the setting and the path of the file to an error.

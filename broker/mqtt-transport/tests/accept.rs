@@ -193,6 +193,9 @@ async fn a_lone_server_certificate_is_sent_with_its_intermediates_from_the_trust
         let sent = [own.der(), lower.der(), upper.der()].map(Clone::clone);
         assert_eq!(client.unwrap().get_ref().1.peer_certificates(), Some(&sent[..]));
     }
+    let tls = pki.server(ClientAuth::None);
+    pki.write("trust.pem", "<h1>Not found</h1>");
+    assert!(tls.reload_if_changed().is_err(), "the chain stays in force");
 }
 
 #[test]

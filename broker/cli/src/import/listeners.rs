@@ -261,6 +261,9 @@ impl Listener<'_> {
         }
         // Without `require_certificate`, Mosquitto asks for no certificate.
         let Some(required) = required else {
+            if let Some(folder) = find("capath") {
+                folder.warn("Hermod takes no intermediate CAs from a folder; check that certfile has its whole chain");
+            }
             let names = ["use_identity_as_username", "use_subject_as_username"];
             let named = names.into_iter().find_map(|name| self.settings.with(name, "true"));
             return named
