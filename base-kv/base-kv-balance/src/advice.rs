@@ -40,8 +40,8 @@ impl Problem {
             }
             ProblemKind::NotMade { why } => format!("the store has no range yet: {why}"),
             ProblemKind::TwoLineages { other } => format!(
-                "another cluster has its own data for this range, {other}. If one of the clusters has no data, it joins the \
-                 other one automatically"
+                "another cluster has its own data for this range, {other}. If one of the clusters has no data and no \
+                 ACL rules, it joins the other one automatically"
             ),
             ProblemKind::Stopped { node, fault, .. } => format!("the replica on node {node} has stopped: {fault}"),
             ProblemKind::UnderReplicated { in_sync, voters, missing } => {

@@ -84,6 +84,13 @@ pub fn run_archive(args: &ArchiveArgs) -> Result<(), CliError> {
     match &args.action {
         Action::List { json } => show(node.get("/recovery/archives")?, *json, |archives| render(&archives)),
         Action::Create { yes } => {
+            // Older releases have no such rules.
+            if node.get("/api/v1/acl").is_ok_and(|acl| acl["rules"].is_string()) {
+                output::warn(
+                    "this cluster's ACL rules stop applying when it joins the other one, whose clients may do everything \
+                     unless it has rules too; run `hermod acl set` there first, with rules for the clients of both",
+                );
+            }
             let question = "Archive the sessions, retained messages, users, tokens and settings of this cluster, and \
                             let its nodes join the second cluster that they have found?";
             if !yes && !confirmed(question, "--yes")? {
