@@ -194,7 +194,8 @@ section! {
         cert_file: Option<PathBuf> = None, "certFile";
         /// PEM file with the certificate's unencrypted private key. Required if the listener is enabled.
         key_file: Option<PathBuf> = None, "keyFile";
-        /// PEM file with the CA certificates used to verify clients. Required unless clientAuth is NONE.
+        /// PEM file with the CA certificates used to verify clients. Required unless clientAuth is NONE. If certFile
+        /// has only the server's certificate, the node also takes its intermediate CAs from this file.
         trust_certs_file: Option<PathBuf> = None, "trustCertsFile";
         /// PEM file with revocation lists (CRLs) for client certificates. Empty: revocation is not checked.
         ///
