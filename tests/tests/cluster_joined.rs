@@ -378,11 +378,12 @@ fn a_cluster_gives_up_its_acl_rules_only_if_an_operator_says_so() -> io::Result<
     persistent(cluster.mqtt(2), "kept")?.disconnect()?;
     meet(&mut cluster)?;
     assert_eq!(refuses(&cluster)?, 0);
+    assert_eq!(cluster.ask(0, "POST /api/v1/bans", r#"{"kind": "client", "value": "thief"}"#)?.0, 200);
     let mut text = String::new();
     wait_until("the archive is created", LIMIT, || {
         Ok(archive(&cluster, 0, &["create", "--yes"]).map(|shown| text = shown).is_ok())
     })?;
-    assert!(text.contains("ACL rules stop applying"), "{text}");
+    assert!(text.contains("ACL rules stop applying") && text.contains("thief"), "{text}");
     cluster.wait_whole(LIMIT)?;
     assert!(persistent(cluster.mqtt(1), "kept")?.session_present());
     Ok(())

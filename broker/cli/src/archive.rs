@@ -100,6 +100,12 @@ pub fn run_archive(args: &ArchiveArgs) -> Result<(), CliError> {
             for archive in created.archives {
                 output::line(format_args!("archive {archive} was created"))?;
             }
+            for what in created.discarded {
+                output::warn(format_args!(
+                    "the pending change to {what} is discarded; repeat it after `hermod archive import --metadata`, which \
+                     brings back the earlier state"
+                ));
+            }
             output::line(format_args!(
                 "this cluster joins the cluster of node {}; afterwards, add the archived data with `hermod archive \
                  import`",

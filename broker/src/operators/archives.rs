@@ -114,9 +114,10 @@ impl Nodes {
                 "this node has found no other cluster that it could join, so nothing was archived",
             ));
         };
+        let discarded = self.metadata.store.pending().into_iter().map(|change| change.what).collect();
         let archives = self.host.leave_lineage(&other).await.map_err(AskError::conflict)?;
         let archives = archives.iter().map(ToString::to_string).collect();
-        Ok(CreatedArchives { archives, joins: status.name_of(other.leader.1) })
+        Ok(CreatedArchives { archives, joins: status.name_of(other.leader.1), discarded })
     }
 
     /// Adds a part of an archive to the stores, without the data of deleted tenants.

@@ -278,6 +278,9 @@ pub struct CreatedArchives {
     pub archives: Vec<String>,
     /// Node of the other cluster.
     pub joins: String,
+    /// Changes that were pending. The merge discards them, and the archives lack them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub discarded: Vec<String>,
 }
 
 /// Result of importing a part of an archive.
