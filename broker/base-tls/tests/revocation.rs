@@ -167,6 +167,16 @@ fn a_root_that_is_reissued_with_another_spelling_of_its_name_keeps_its_cas() {
 }
 
 #[test]
+fn a_chain_is_completed_with_the_certificate_of_a_ca_that_expires_last() {
+    let [root, factory, device] = root_factory_and_device();
+    let earlier = Party::with("factory", 4, Kind::Authority, Some(&root), |params, key| {
+        params.not_after = date_time_ymd(3000, 1, 1);
+        *key = KeyPair::from_pem(&factory.signer.key().serialize_pem()).unwrap();
+    });
+    assert_eq!(base_tls::intermediates_of(&device.der, &[root.der, earlier.der, factory.der.clone()]), [factory.der]);
+}
+
+#[test]
 fn an_unused_certificate_from_an_expired_root_does_not_refuse_a_client() {
     let old = Party::with("old", 1, Kind::Authority, None, |it, _| it.not_after = date_time_ymd(2020, 1, 1));
     let (new, cross) = (Party::new("new", 2, Kind::Authority, None), Party::new("new", 3, Kind::Authority, Some(&old)));
