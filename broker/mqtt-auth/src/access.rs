@@ -224,9 +224,10 @@ impl Access {
         let is_bypassed = |access: &Self| {
             let mut after_passwords = access.providers.iter().skip_while(|(name, _)| !checks_passwords(name));
             after_passwords.any(|(_, provider)| provider.only_names())
+                || access.providers.last().is_some_and(|(_, provider)| provider.only_names())
         };
         let order = self.everywhere().any(is_bypassed).then_some(
-            "`certificate: {password: true}` comes after a provider of passwords, whose users can therefore log in with \
+            "`certificate: {password: true}` comes after the provider that it needs, whose users can therefore log in with \
              any certificate; move it to the start of `providers`",
         );
         self.all_providers().filter_map(|(_, provider)| provider.warning()).chain(order).collect()
