@@ -428,10 +428,7 @@ impl Access {
                 Answer::Accept(grant) => return self.accept(grant, index, info),
             }
         }
-        // Some firmware sends empty credentials instead of none.
-        let has_password = info.password.as_ref().is_some_and(|password| !password.is_empty());
-        let has_name =
-            !self.providers.is_empty() && info.username.as_ref().is_some_and(|it| !it.is_empty() || has_password);
+        let has_name = !self.providers.is_empty() && login_name(info).is_some();
         let refusal = match (why, self.anonymous) {
             (Some(why), _) if has_name || info.exchange.is_some() => Refusal::Invalid(why),
             _ if info.exchange.is_some() => Refusal::BadAuthenticationMethod,
@@ -497,7 +494,7 @@ impl Access {
         if certifier.is_some_and(|index| earlier(index).all(|(_, provider)| provider.checks_signatures())) {
             return None;
         }
-        let name = info.username.as_deref().filter(|_| !self.providers.is_empty() && info.exchange.is_none())?;
+        let name = login_name(info).filter(|_| !self.providers.is_empty() && info.exchange.is_none())?;
         let password = self.fingerprints.of(&self.realm_of(name), info.password.as_deref().unwrap_or_default());
         let certificate = info.certificate.as_ref().map_or(0, |it| self.fingerprints.of("", it).short());
         let credentials = password.short() ^ certificate;
@@ -642,6 +639,12 @@ impl std::fmt::Debug for Access {
 /// Returns whether the provider with this name checks passwords against a list of users.
 fn has_accounts(provider: &str) -> bool {
     [ClusterAccounts::NAME, UsersFile::NAME, DynamicSecurityFile::NAME].contains(&provider)
+}
+
+/// Returns the username with which a client tries to log in. Some firmware sends empty credentials instead of none.
+fn login_name(info: &ConnectInfo) -> Option<&str> {
+    let has_password = info.password.as_ref().is_some_and(|password| !password.is_empty());
+    info.username.as_deref().filter(|name| !name.is_empty() || has_password)
 }
 
 fn checks_passwords(provider: &str) -> bool {

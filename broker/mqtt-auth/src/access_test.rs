@@ -500,6 +500,9 @@ async fn an_empty_username_counts_as_none_and_an_empty_password_is_never_right()
         files.config.anonymous = anonymous;
         let access = files.open();
         assert_eq!(login(&access, &connect(Some("locked"), "", THERE)).await, Err(Refusal::BadCredentials));
+        for guess in GUESSES {
+            assert_eq!(login(&access, &connect(Some(""), guess, THERE)).await, Err(Refusal::BadCredentials));
+        }
         assert_eq!(login(&access, &connect(Some(""), "", THERE)).await, wanted);
     }
 }
