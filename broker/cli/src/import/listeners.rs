@@ -86,6 +86,11 @@ pub(super) fn import<'a>(
                     these topics";
         imported.notes.push(note.to_owned());
     }
+    if logins.iter().any(|logins| logins.has_system_topics) {
+        let note = "a client that may read $SYS/# also gets the client IDs, usernames and addresses in $SYS/events/#, so \
+                    consider denying that; no client can publish to $SYS, not even the state of a Mosquitto bridge";
+        imported.notes.push(note.to_owned());
+    }
     if logins.iter().any(|logins| logins.has_named_topics) {
         let note = "a `pattern` with %c or %u allows nothing if that client ID or username contains `/`, as in \
                     Mosquitto 2.1; if such clients relied on it in Mosquitto 2.0, give their users `topic` lines";

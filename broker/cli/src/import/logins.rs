@@ -18,6 +18,8 @@ pub(super) struct Logins {
     pub(super) has_rules: bool,
     /// Whether the `acl_file` allows topics that contain the client id or the user name.
     pub(super) has_named_topics: bool,
+    /// Whether clients may use topics below `$SYS`.
+    pub(super) has_system_topics: bool,
 }
 
 /// Kind of a file by which Mosquitto decides about clients.
@@ -136,8 +138,18 @@ impl Logins {
         }
         let has_named_topics = text.lines().any(allows_named_topic);
         let has_rules = dynamic.or(rules).is_some();
+        let has_system_topics = rules.is_none() || text.contains("$SYS");
         let [users_file, acl_file] = [users, rules].map(|file| file.map(|file| quoted(file.take())));
-        Ok(Self { is_anonymous, providers, users_file, acl_file, user_is_client_id, has_rules, has_named_topics })
+        Ok(Self {
+            is_anonymous,
+            providers,
+            users_file,
+            acl_file,
+            user_is_client_id,
+            has_rules,
+            has_named_topics,
+            has_system_topics,
+        })
     }
 
     /// Writes the users and rules into a configuration file. `section` is empty for the node, or ends with a dot.

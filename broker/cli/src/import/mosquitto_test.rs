@@ -110,6 +110,16 @@ fn a_pattern_that_allows_a_name_is_reported_because_of_names_with_a_slash() {
 }
 
 #[test]
+fn a_rule_for_system_topics_is_reported_because_of_the_events() {
+    let settings = read_lines("listener 1883\nallow_anonymous true\nacl_file acl\n", Path::new("conf"), 0).unwrap();
+    for (rules, is_reported) in [("topic read $SYS/#", true), ("topic #", false)] {
+        let machine = Machine { host_name: "gate", has_bridges_in_node: false, read: &|_| Some(rules.to_owned()) };
+        let notes = convert(&settings, None, &machine).unwrap().notes;
+        assert_eq!(notes.iter().any(|note| note.contains("$SYS/events")), is_reported, "{rules}");
+    }
+}
+
+#[test]
 fn a_remark_ends_a_value_where_it_does_in_mosquitto() {
     let conf = "per_listener_settings 1 # the ports differ\n\
         retain_available true # always\n\
