@@ -57,8 +57,8 @@ pub struct ImportArgs {
     #[arg(long)]
     port: Option<u16>,
 
-    /// Include the bridges in the new configuration so that the node runs them, which is the default if Mosquitto has an
-    /// ACL. The file is then readable only by you
+    /// Include the bridges in the new configuration so that the node runs them, which is the default if Mosquitto has
+    /// an ACL. The file is then readable only by you
     #[arg(long)]
     bridges_in_node: bool,
 
