@@ -222,12 +222,13 @@ impl Access {
     #[must_use]
     pub fn warnings(&self) -> BTreeSet<&'static str> {
         let is_bypassed = |access: &Self| {
-            let mut after_passwords = access.providers.iter().skip_while(|(name, _)| !checks_passwords(name));
-            after_passwords.any(|(_, provider)| provider.only_names())
-                || access.providers.last().is_some_and(|(_, provider)| provider.only_names())
+            let checks_secrets = |(name, provider): &&(String, Arc<dyn Provider>)| {
+                has_accounts(name) || name == HttpService::NAME || provider.checks_signatures()
+            };
+            access.providers.iter().skip_while(|it| !checks_secrets(it)).any(|(_, provider)| provider.only_names())
         };
         let order = self.everywhere().any(is_bypassed).then_some(
-            "`certificate: {password: true}` comes after the provider that it needs, whose users can therefore log in with \
+            "`certificate: {password: true}` comes after a provider of passwords or JWTs, whose users can therefore log in with \
              any certificate; move it to the start of `providers`",
         );
         self.all_providers().filter_map(|(_, provider)| provider.warning()).chain(order).collect()
@@ -645,10 +646,6 @@ fn has_accounts(provider: &str) -> bool {
 fn login_name(info: &ConnectInfo) -> Option<&str> {
     let has_password = info.password.as_ref().is_some_and(|password| !password.is_empty());
     info.username.as_deref().filter(|name| !name.is_empty() || has_password)
-}
-
-fn checks_passwords(provider: &str) -> bool {
-    has_accounts(provider) || provider == HttpService::NAME
 }
 
 /// Returns whether a grant is for the user whom an earlier provider has named, see [`Answer::Named`].

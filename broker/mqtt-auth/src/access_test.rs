@@ -485,8 +485,7 @@ fn a_certificate_that_needs_a_password_must_precede_the_users() {
     assert!(files.open().warnings().is_empty());
     files.write("secret", &"a".repeat(32));
     let options = json!({"secret": files.path("secret"), "audience": "mqtt"});
-    files.config.providers[1] = ProviderSpec { name: "jwt".into(), options };
-    files.config.providers.reverse();
+    files.config.providers.insert(0, ProviderSpec { name: "jwt".into(), options });
     assert!(files.open().warnings().iter().any(|it| it.contains("any certificate")));
 }
 
