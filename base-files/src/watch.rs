@@ -26,7 +26,10 @@ pub enum FileChange {
     /// The file is as it was.
     None,
     /// The file has changed since the previous check. Even a new file may still be written.
-    Unfinished,
+    Unfinished {
+        /// True at the first check that would have accepted the file, if its writer had paused.
+        is_overdue: bool,
+    },
     /// The file has changed, and can be read.
     Finished,
 }
@@ -56,10 +59,10 @@ impl Watch {
             return FileChange::None;
         }
         let (last, count) = self.postponed;
-        let is_overdue = count >= POSTPONED_MAX && now.is_some_and(Stamp::is_quiet);
-        if (count == 0 || last != now) && !is_overdue {
+        let is_in_pause = count >= POSTPONED_MAX && now.is_some_and(Stamp::is_quiet);
+        if (count == 0 || last != now) && !is_in_pause {
             self.postponed = (now, count.saturating_add(1));
-            return FileChange::Unfinished;
+            return FileChange::Unfinished { is_overdue: count == POSTPONED_MAX };
         }
         (self.finished, self.postponed) = (now, (None, 0));
         FileChange::Finished

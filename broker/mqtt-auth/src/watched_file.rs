@@ -65,7 +65,13 @@ impl<T> WatchedFile<T> {
             match seen.watch.check() {
                 FileChange::Finished => {}
                 FileChange::None if seen.was_unreadable && !is_unreadable() => {}
-                FileChange::None | FileChange::Unfinished => return Ok(None),
+                FileChange::Unfinished { is_overdue: true } => {
+                    let path = self.path.display();
+                    return Err(
+                        format!("{path} keeps changing; pause its writer, and send SIGHUP to load it now").into()
+                    );
+                }
+                FileChange::None | FileChange::Unfinished { .. } => return Ok(None),
             }
         }
         seen.was_unreadable = is_unreadable();
@@ -120,13 +126,18 @@ mod tests {
             if !text.is_empty() {
                 file.as_file().set_modified(modified).unwrap();
             }
-            watched.reload(false).unwrap();
-            String::from_utf8(watched.content().to_vec()).unwrap()
+            match watched.reload(false) {
+                Ok(_) => String::from_utf8(watched.content().to_vec()).unwrap(),
+                Err(_) => "alarm".to_owned(),
+            }
         };
         let (quiet, busy) = (SystemTime::UNIX_EPOCH, SystemTime::now() + Duration::from_secs(3600));
         assert_eq!(["a", "b", ""].map(|text| append_and_reload(text, busy)), ["", "", "ab"]);
         assert_eq!(["c", "d", "e", "f"].map(|text| append_and_reload(text, quiet)), ["ab", "ab", "ab", "abcdef"]);
-        assert_eq!(["g"; 5].map(|text| append_and_reload(text, busy)), ["abcdef"; 5]);
+        assert_eq!(
+            ["g"; 5].map(|text| append_and_reload(text, busy)),
+            ["abcdef", "abcdef", "abcdef", "alarm", "abcdef"]
+        );
     }
 
     #[test]

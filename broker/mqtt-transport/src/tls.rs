@@ -163,7 +163,7 @@ impl Tls {
     pub fn has_unfinished_file(&self) -> bool {
         let mut watches = self.watches.lock().unwrap_or_else(PoisonError::into_inner);
         let changes: Vec<_> = watches.iter_mut().map(Watch::check).collect();
-        changes.contains(&FileChange::Unfinished)
+        changes.iter().any(|change| matches!(change, FileChange::Unfinished { .. }))
     }
 
     /// Loads the TLS configuration again if the content of a file has changed, and returns whether that was the case.
