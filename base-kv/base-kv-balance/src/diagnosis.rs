@@ -144,7 +144,7 @@ pub enum ProblemKind {
 pub fn diagnose(landscape: &Landscape, wanted: u32) -> Diagnosis {
     let mut problems = Vec::new();
     let mut ranges: Vec<RangeHealth> = Vec::new();
-    for view in best_views(landscape) {
+    for view in best_views(landscape).into_iter().filter(|view| !is_of_evicted_cluster(landscape, view.range)) {
         ranges.push(examine(landscape, view, wanted, &mut problems));
     }
     for range in &ranges {
@@ -189,6 +189,15 @@ fn best_views(landscape: &Landscape) -> Vec<&ReplicaView> {
         }
     }
     best.into_values().map(|(_, _, view)| view).collect()
+}
+
+/// Returns whether a range belongs to a second cluster of which no node will return.
+fn is_of_evicted_cluster(landscape: &Landscape, range: RangeId) -> bool {
+    let remaining = || replicas(landscape).filter(|(_, node, _)| !matches!(node.liveness, Liveness::Removed(_)));
+    let is_related = |other: RangeId| {
+        if other.id == range.id { other.lineage == range.lineage } else { other.shares_cluster_with(range) }
+    };
+    remaining().next().is_some() && !remaining().any(|(_, _, view)| is_related(view.range))
 }
 
 fn examine(landscape: &Landscape, view: &ReplicaView, wanted: u32, problems: &mut Vec<Problem>) -> RangeHealth {

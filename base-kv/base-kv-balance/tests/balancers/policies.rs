@@ -1184,6 +1184,15 @@ fn what_is_wrong_is_told_with_its_cause() {
 }
 
 #[test]
+fn another_cluster_is_no_problem_once_its_nodes_are_evicted() {
+    let mut both = with_range(range(2, &[1], &[]), RangeId { lineage: 3, ..RANGE }, &[2], &[]);
+    node(&mut both, 2).liveness = Liveness::Dead(seconds(700));
+    assert_eq!(diagnose(&both, 1).ranges.len(), 2, "it may have the data that operators miss");
+    node(&mut both, 2).liveness = Liveness::Removed(seconds(700));
+    assert_eq!(diagnose(&both, 1).problems, []);
+}
+
+#[test]
 fn a_range_that_no_known_node_has_is_named() {
     let mut landscape = eight_ranges();
     landscape.nodes.values_mut().for_each(|node| node.replicas.retain(|replica| replica.range.id != 11));
