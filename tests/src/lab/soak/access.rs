@@ -379,6 +379,9 @@ pub(super) fn reuse_name(site: &mut Site<'_>) -> io::Result<()> {
     if site.step.is("of", "connected-client") {
         return site.without_fault(super::strangers::play);
     }
+    if site.step.is("of", "imported-client") {
+        return site.without_fault(super::imports::repeat_skipped);
+    }
     if site.step.is("of", "waiting-client") {
         return site.without_fault(super::service::move_during_check);
     }

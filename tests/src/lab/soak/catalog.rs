@@ -73,7 +73,12 @@ impl Step {
 
     /// Returns whether the nodes need listeners with their own users and rules.
     pub(super) fn needs_listeners(&self) -> bool {
-        self.get("by") == "listener"
+        self.get("by") == "listener" || self.needs_authorities()
+    }
+
+    /// Returns whether the nodes need a listener that trusts several CAs.
+    pub(super) fn needs_authorities(&self) -> bool {
+        self.get("by") == "certificate"
     }
 
     /// Returns whether the nodes must accept JWTs that name a tenant.
@@ -226,6 +231,7 @@ pub(super) static KINDS: &[Kind] = &[
                     "abandoned-client",
                     "waiting-client",
                     "connected-client",
+                    "imported-client",
                     "tenant",
                     "restored-tenant",
                 ],
@@ -267,7 +273,12 @@ pub(super) static KINDS: &[Kind] = &[
         revocations::deny_subscription,
         &[("by", &["rules", "service", "rules-after-crash", "rules-before-restore"])],
     ),
-    action("deny-will", Access, denied_wills::play, &[("by", &["rules", "disconnect", "ban", "listener"])]),
+    action(
+        "deny-will",
+        Access,
+        denied_wills::play,
+        &[("by", &["rules", "disconnect", "ban", "listener", "certificate"])],
+    ),
     action("remove-worker", Access, revocations::remove_worker, &[]),
     action(
         "deny-worker",

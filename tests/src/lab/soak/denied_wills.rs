@@ -18,20 +18,21 @@ const RULES: &str = "rules: [{deny: publish, topics: last/removed}, {allow: all,
 /// Listeners with their own users and rules, and their ports.
 const LISTENERS: [(&str, u16); 2] = [("apps", 1884), ("mobile", 1885)];
 /// Users with a will each. The first one loses its access.
-const USERS: [&str; 2] = ["removed", "kept"];
+pub(super) const USERS: [&str; 2] = ["removed", "kept"];
 /// Delay in seconds of a will that is published only because its session ends.
-const FOR_EVER: u32 = 86_400;
+pub(super) const FOR_EVER: u32 = 86_400;
 
 /// Revokes the access of a client whose will is waiting. The next will must be the first to arrive.
 pub(super) fn play(site: &mut Site<'_>) -> io::Result<()> {
     match site.step.get("by") {
         "disconnect" => site.without_fault(super::service::disconnect_during_check),
         "listener" => site.without_fault(deny_at_listener),
+        "certificate" => site.without_fault(super::certificates::revoke),
         _ => site.without_fault(deny_in_tenant),
     }
 }
 
-fn with_will<'a>(user: &'a str, topic: &'a str, delay: u32) -> Connect<'a> {
+pub(super) fn with_will<'a>(user: &'a str, topic: &'a str, delay: u32) -> Connect<'a> {
     Connect { will: Some(Will { topic, payload: user, delay }), ..Connect::persistent(Level::V5, user) }
 }
 
@@ -123,8 +124,15 @@ fn deny_at_listener(site: &mut Site<'_>) -> io::Result<()> {
     }
     write_files(&directory, listener, &USERS[1..], RULES)?;
     until_removed_user_is(site, port, false)?;
-    end_sessions(site, SocketAddr::new(mqtt.ip(), LISTENERS[0].1), mqtt, |_| PASSWORD.to_owned())?;
+    end_listed_sessions(site)?;
     reset_listeners(&directory)
+}
+
+/// Calls [`end_sessions`] at the listener that keeps all [`USERS`].
+pub(super) fn end_listed_sessions(site: &mut Site<'_>) -> io::Result<()> {
+    let node = site.draw_working()?;
+    let mqtt = site.cluster.mqtt(node);
+    end_sessions(site, SocketAddr::new(mqtt.ip(), LISTENERS[0].1), mqtt, |_| PASSWORD.to_owned())
 }
 
 /// Waits until all members admit the user `removed` at this port, or refuse it.

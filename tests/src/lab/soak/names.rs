@@ -84,6 +84,19 @@ fn is_granted(code: u8) -> io::Result<bool> {
     }
 }
 
+pub(super) fn handshake(
+    at: SocketAddr,
+    config: &Arc<ClientConfig>,
+) -> io::Result<StreamOwned<ClientConnection, TcpStream>> {
+    let name = "localhost".try_into().map_err(io::Error::other)?;
+    let mut session = ClientConnection::new(Arc::clone(config), name).map_err(io::Error::other)?;
+    let mut stream = TcpStream::connect(at)?;
+    stream.set_nodelay(true)?;
+    stream.set_read_timeout(Some(Duration::from_secs(10)))?;
+    session.complete_io(&mut stream)?;
+    Ok(StreamOwned::new(session, stream))
+}
+
 /// The listeners of one node.
 #[derive(Clone)]
 struct Target {
@@ -93,22 +106,12 @@ struct Target {
 }
 
 impl Target {
-    fn handshake(&self, config: &Arc<ClientConfig>) -> io::Result<StreamOwned<ClientConnection, TcpStream>> {
-        let name = "localhost".try_into().map_err(io::Error::other)?;
-        let mut session = ClientConnection::new(Arc::clone(config), name).map_err(io::Error::other)?;
-        let mut stream = TcpStream::connect(self.tls)?;
-        stream.set_nodelay(true)?;
-        stream.set_read_timeout(Some(Duration::from_secs(10)))?;
-        session.complete_io(&mut stream)?;
-        Ok(StreamOwned::new(session, stream))
-    }
-
     /// Describes each wrong admission. Fails if an honest client is refused too, because a refusal proves nothing then.
     fn admissions(&self) -> io::Result<Vec<String>> {
         let [certified, uncertified] = &self.configs;
         let (mut wrong, own) = (Vec::new(), jwt(TENANT, "holder"));
         for id in ["plain", "a+b", "+", "#", "a/b", "$SYS", "%c"] {
-            let mut client = Client::over(self.handshake(certified)?, &login(id, HOLDER, &own))?;
+            let mut client = Client::over(handshake(self.tls, certified)?, &login(id, HOLDER, &own))?;
             if !is_granted(client.publish("open", "x", 1, false)?)? {
                 return Err(io::Error::other(format!("the client {id} can't publish to an open topic")));
             }
@@ -118,7 +121,7 @@ impl Target {
         }
         for (tenant, user) in [("other", "holder"), ("other", HOLDER), (TENANT, "victim"), (TENANT, VICTIM)] {
             if is_granted(Client::refused_over(
-                self.handshake(certified)?,
+                handshake(self.tls, certified)?,
                 &login("stranger", HOLDER, &jwt(tenant, user)),
             )?)? {
                 wrong.push(format!("the certificate of {HOLDER} logged in as {user} of the tenant {tenant}"));
@@ -126,11 +129,11 @@ impl Target {
         }
         Client::connect(self.plain, &login("honest", VICTIM, PASSWORD))?.disconnect()?;
         // The certificate decides who logs in, so this must not make `guesser` a known device of the victim.
-        Client::over(self.handshake(certified)?, &login("guesser", VICTIM, PASSWORD))?.disconnect()?;
+        Client::over(handshake(self.tls, certified)?, &login("guesser", VICTIM, PASSWORD))?.disconnect()?;
         for guess in 0..GUESSES {
             is_granted(Client::refused(self.plain, &login("stranger", VICTIM, &format!("guess {guess}")))?)?;
         }
-        if is_granted(Client::refused_over(self.handshake(uncertified)?, &login("guesser", VICTIM, PASSWORD))?)? {
+        if is_granted(Client::refused_over(handshake(self.tls, uncertified)?, &login("guesser", VICTIM, PASSWORD))?)? {
             wrong.push(format!("the holder of a certificate escaped the lockout of {VICTIM}"));
         }
         Ok(wrong)
@@ -140,7 +143,7 @@ impl Target {
     fn filters_by_name(&self) -> io::Result<bool> {
         let token = sign(json!({"aud": "mqtt", "tenant": TENANT, "sub": "holder", "acl": {"all": ["secret/own"]}}));
         let connect = Connect { session_expiry: 1, ..login("namesake", HOLDER, &token) };
-        let mut client = Client::over(self.handshake(&self.configs[0])?, &connect)?;
+        let mut client = Client::over(handshake(self.tls, &self.configs[0])?, &connect)?;
         match (client.subscribe("secret/own", 1)?, client.publish("secret/own", "x", 1, false)?) {
             (1, 0) => client.message().map(|_| false),
             (1, 0x10) => Ok(true),

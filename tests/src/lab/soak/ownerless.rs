@@ -1,5 +1,6 @@
 //! Publishes to sessions whose user is unknown for now. They must queue what that user may receive (P1).
 
+use super::imports;
 use super::site::{Site, TIMEOUT};
 use super::tenants::{PASSWORD, ask};
 use crate::Client;
@@ -54,10 +55,6 @@ fn import(site: &mut Site<'_>, user: &str, id: &str, topic: &str) -> io::Result<
     let state = json!({"user": user, "isUserDoubtful": true, "expirySeconds": EXPIRY_SECS});
     let session =
         json!({"number": 1, "clientId": id, "state": state, "subscriptions": [Base64::encode_string(&packet)]});
-    let data =
-        json!({"source": format!("{:016x}", site.random.below(u64::MAX)), "sessions": [session], "isLast": true});
-    site.until(TIMEOUT, |site| {
-        let result = ask(site, "POST /api/v1/import".to_owned(), data.clone())?;
-        Ok((result["isUnfinished"] == true).then(|| "the imported session gets no routes".to_owned()))
-    })
+    let data = imports::part(site, &[session]);
+    imports::send(site, "default", &data)
 }

@@ -6,7 +6,7 @@ use super::service::Service;
 use super::site::{FIRST_REGION, TIMEOUT};
 use super::steps::Step;
 use super::survivors::SLOW_ACCEPTS;
-use super::{denied_wills, names, streams};
+use super::{certificates, denied_wills, names, streams};
 use crate::lab::cluster::{Cluster, ClusterSetup};
 use crate::lab::net::Net;
 use crate::random::Random;
@@ -35,6 +35,7 @@ pub(super) fn start<'n>(
     let mut cluster = Cluster::prepare(net, setup, directory)?;
     fs::write(directory.join("jwt.secret"), names::JWT_SECRET)?;
     denied_wills::reset_listeners(directory)?;
+    certificates::write_files(directory).map_err(io::Error::other)?;
     if plan.list.steps.iter().any(Step::needs_tls) {
         names::add_listener(&mut cluster).map_err(io::Error::other)?;
     }
@@ -97,7 +98,10 @@ pub(super) fn common_arguments(plan: &SoakPlan, directory: &Path) -> Vec<String>
     let rate = is_slow.then(|| format!("-DmqttServiceConfig.server.maxConnPerSec={SLOW_ACCEPTS}"));
     let has_listeners = plan.list.steps.iter().any(Step::needs_listeners);
     let listeners = has_listeners.then(|| denied_wills::listener_arguments(directory));
-    plan.arguments.iter().cloned().chain(rate).chain(listeners.into_iter().flatten()).collect()
+    let has_authorities = plan.list.steps.iter().any(Step::needs_authorities);
+    let certified = has_authorities.then(|| certificates::listener_arguments(directory));
+    let listeners = listeners.into_iter().flatten().chain(certified.into_iter().flatten());
+    plan.arguments.iter().cloned().chain(rate).chain(listeners).collect()
 }
 
 pub(super) fn arguments(common: &[String], name: &str, region: &str) -> Vec<String> {
