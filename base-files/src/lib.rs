@@ -20,5 +20,5 @@ pub use draft::Draft;
 pub use pem::PemError;
 pub use replace::replace;
 pub use text::{FileError, TextError, decode, read};
-pub use watch::{FileChange, Watch};
+pub use watch::{KeepsChanging, Watch};
 pub use x509::{AlternativeName, PublicKey, Validity, alternative_names, common_name, subject, validity};

@@ -2,7 +2,7 @@
 
 use crate::provider::ProviderError;
 use arc_swap::ArcSwap;
-use base_files::{FileChange, Watch};
+use base_files::Watch;
 use parking_lot::Mutex;
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -36,7 +36,7 @@ impl<T> WatchedFile<T> {
         path: &Path,
         parse: fn(&Path) -> Result<Parsed<T>, ProviderError>,
     ) -> Result<Self, ProviderError> {
-        let watch = Watch::new(path);
+        let watch = Watch::new([path]);
         let (content, digest) = parse(path)?;
         let seen = Mutex::new(Seen { watch, was_unreadable: false, digest });
         Ok(Self { path: path.to_owned(), parse, content: ArcSwap::from_pointee(content), seen })
@@ -57,30 +57,17 @@ impl<T> WatchedFile<T> {
     /// Fails if the file can't be used. Its old content then stays in force, and further calls do not read the file
     /// until it changes again, or becomes readable.
     pub(crate) fn reload(&self, force: bool) -> Result<Option<Arc<T>>, ProviderError> {
-        let mut seen = self.seen.lock();
+        let Seen { watch, was_unreadable, digest } = &mut *self.seen.lock();
         let is_unreadable = || File::open(&self.path).is_err();
-        if force {
-            seen.watch = Watch::new(&self.path);
-        } else {
-            match seen.watch.check() {
-                FileChange::Finished => {}
-                FileChange::None if seen.was_unreadable && !is_unreadable() => {}
-                FileChange::Unfinished { is_overdue: true } => {
-                    let path = self.path.display();
-                    return Err(
-                        format!("{path} keeps changing; pause its writer, and send SIGHUP to load it now").into()
-                    );
-                }
-                FileChange::None | FileChange::Unfinished { .. } => return Ok(None),
-            }
-        }
-        seen.was_unreadable = is_unreadable();
-        let parsed = (self.parse)(&self.path);
-        if !force && seen.watch.has_changed() {
-            return Ok(None);
-        }
-        let (content, digest) = parsed?;
-        seen.digest = digest;
+        let parsed = watch.read(force, |has_changed| {
+            (has_changed || *was_unreadable && !is_unreadable()).then(|| {
+                *was_unreadable = is_unreadable();
+                (self.parse)(&self.path)
+            })
+        });
+        let Some(parsed) = parsed?.flatten() else { return Ok(None) };
+        let content;
+        (content, *digest) = parsed?;
         Ok(Some(self.content.swap(Arc::new(content))))
     }
 }
@@ -95,76 +82,7 @@ pub(crate) fn digest(text: &str) -> String {
 mod tests {
     use super::*;
     use rustix::thread::{Uid, set_thread_uid};
-    use std::io::Write;
-    use std::os::unix::fs::{MetadataExt, PermissionsExt};
-    use std::time::{Duration, SystemTime};
-
-    #[test]
-    fn a_file_that_keeps_its_size_and_modification_time_is_read_again() {
-        let file = tempfile::NamedTempFile::new().unwrap();
-        let write = |text| {
-            std::fs::write(&file, text).unwrap();
-            file.as_file().set_modified(SystemTime::UNIX_EPOCH).unwrap();
-            file.as_file().metadata().map(|it| (it.ctime(), it.ctime_nsec())).unwrap()
-        };
-        let first = write("old");
-        let watched = WatchedFile::open(file.path(), |path| Ok((std::fs::read(path)?, String::new()))).unwrap();
-        // The clock of the file system advances in ticks.
-        while write("new") == first {}
-        for _ in 0..2 {
-            watched.reload(false).unwrap();
-        }
-        assert_eq!(*watched.content(), b"new");
-    }
-
-    #[test]
-    fn a_file_is_not_read_while_it_is_written_unless_that_never_ends() {
-        let mut file = tempfile::NamedTempFile::new().unwrap();
-        let watched = WatchedFile::open(file.path(), |path| Ok((std::fs::read(path)?, String::new()))).unwrap();
-        let mut append_and_reload = |text: &str, modified| {
-            file.write_all(text.as_bytes()).unwrap();
-            if !text.is_empty() {
-                file.as_file().set_modified(modified).unwrap();
-            }
-            match watched.reload(false) {
-                Ok(_) => String::from_utf8(watched.content().to_vec()).unwrap(),
-                Err(_) => "alarm".to_owned(),
-            }
-        };
-        let (quiet, busy) = (SystemTime::UNIX_EPOCH, SystemTime::now() + Duration::from_secs(3600));
-        assert_eq!(["a", "b", ""].map(|text| append_and_reload(text, busy)), ["", "", "ab"]);
-        assert_eq!(["c", "d", "e", "f"].map(|text| append_and_reload(text, quiet)), ["ab", "ab", "ab", "abcdef"]);
-        assert_eq!(
-            ["g"; 5].map(|text| append_and_reload(text, busy)),
-            ["abcdef", "abcdef", "abcdef", "alarm", "abcdef"]
-        );
-    }
-
-    #[test]
-    fn a_file_that_is_removed_and_written_again_is_not_read_meanwhile() {
-        let file = tempfile::NamedTempFile::new().unwrap();
-        let watched = WatchedFile::open(file.path(), |path| Ok((std::fs::read(path)?, String::new()))).unwrap();
-        std::fs::remove_file(&file).unwrap();
-        assert!(matches!(watched.reload(false), Ok(None)));
-        std::fs::write(&file, "half").unwrap();
-        assert!(matches!(watched.reload(false), Ok(None)));
-    }
-
-    #[test]
-    fn a_file_that_changes_while_it_is_read_does_not_count() {
-        let file = tempfile::NamedTempFile::new().unwrap();
-        let read_during_write = |path: &Path| {
-            let content = std::fs::read(path)?;
-            if content == b"half" {
-                std::fs::write(path, "half and the rest")?;
-            }
-            Ok((content, String::new()))
-        };
-        let watched = WatchedFile::open(file.path(), read_during_write).unwrap();
-        std::fs::write(&file, "half").unwrap();
-        let contents = [(); 4].map(|()| watched.reload(false).map(|_| watched.content().len()).unwrap());
-        assert_eq!(contents, [0, 0, 0, 17]);
-    }
+    use std::os::unix::fs::PermissionsExt;
 
     #[test]
     fn a_file_that_could_not_be_opened_is_read_once_it_can() {

@@ -9,7 +9,7 @@ mod tickets;
 use crate::TlsPeer;
 use ::ring::digest::{self, Digest};
 use arc_swap::ArcSwap;
-use base_files::{CredentialError, FileChange, Validity, Watch, common_name, validity};
+use base_files::{CredentialError, KeepsChanging, Validity, Watch, common_name, validity};
 use base_tls::{ClientPolicy, ListExpiry, RevocationLists, TrustedClients};
 use rustls::crypto::ring;
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer};
@@ -75,6 +75,9 @@ pub enum TlsError {
         /// Reason why these certificates cannot be used.
         reason: String,
     },
+    /// A file can't be loaded, because it is written all the time.
+    #[error(transparent)]
+    Busy(#[from] KeepsChanging),
 }
 
 /// PEM files and options for the TLS configuration of a listener.
@@ -115,7 +118,7 @@ pub struct Tls {
     /// File for [`Tls::save_authorities`].
     known_file: Option<PathBuf>,
     in_force: ArcSwap<InForce>,
-    watches: Mutex<Vec<Watch>>,
+    watch: Mutex<Watch>,
     /// Digest of the TLS files when they were last read, even if their content was refused. `None` if unreadable.
     seen: Mutex<Option<Digest>>,
     /// Reason why the current content of the files is not in force.
@@ -142,11 +145,11 @@ impl Tls {
 
     /// Like [`Self::load`]. The CAs in `known_file` count as removed unless they are still trusted.
     pub fn load_remembering(files: TlsFiles, known_file: Option<PathBuf>) -> Result<Arc<Self>, TlsError> {
-        let watches = Mutex::new(files.named().map(|(_, file)| Watch::new(file)).collect());
+        let watch = Mutex::new(Watch::new(files.named().map(|(_, file)| file.as_path())));
         let seen = Mutex::new(Some(content(&files)?));
         let known = known_file.as_deref().map(known::read).unwrap_or_default();
         let in_force = ArcSwap::from_pointee(build(&files, None, known)?);
-        Ok(Arc::new(Self { files, known_file, in_force, watches, seen, refused: Mutex::default() }))
+        Ok(Arc::new(Self { files, known_file, in_force, watch, seen, refused: Mutex::default() }))
     }
 
     /// Stores the CAs that the listener trusts or has trusted, for [`Self::load_remembering`]. Blocks on file I/O.
@@ -159,26 +162,23 @@ impl Tls {
         }
     }
 
-    /// Returns whether a file may still be written. Call it once before each periodic reload. Blocks on file I/O.
-    pub fn has_unfinished_file(&self) -> bool {
-        let mut watches = self.watches.lock().unwrap_or_else(PoisonError::into_inner);
-        let changes: Vec<_> = watches.iter_mut().map(Watch::check).collect();
-        changes.iter().any(|change| matches!(change, FileChange::Unfinished { .. }))
-    }
-
     /// Loads the TLS configuration again if the content of a file has changed, and returns whether that was the case.
-    /// Open connections stay open; [`TlsPeer::is_revoked`] tells which of them to close.
+    /// Without `force`, waits for a later call while a file may still be written, see [`Watch`]. Open connections stay
+    /// open; [`TlsPeer::is_revoked`] tells which of them to close. Blocks on file I/O.
     ///
     /// If the new content is invalid, the previous configuration remains in use. The error is returned only once for
     /// the same content.
-    pub fn reload_if_changed(&self) -> Result<bool, TlsError> {
-        let read = content(&self.files);
-        let digest = read.as_ref().ok().copied();
-        let before = std::mem::replace(&mut *self.seen.lock().unwrap_or_else(PoisonError::into_inner), digest);
-        if digest.zip(before).is_some_and(|(digest, before)| digest.as_ref() == before.as_ref()) {
-            return Ok(false);
-        }
-        let built = read.and_then(|_| build(&self.files, Some(&self.in_force.load_full()), Vec::new()));
+    pub fn reload(&self, force: bool) -> Result<bool, TlsError> {
+        let mut seen = self.seen.lock().unwrap_or_else(PoisonError::into_inner);
+        let read =
+            self.watch.lock().unwrap_or_else(PoisonError::into_inner).read(force, |_| match content(&self.files) {
+                Ok(digest) if seen.is_some_and(|seen| seen.as_ref() == digest.as_ref()) => None,
+                Ok(digest) => Some((Some(digest), build(&self.files, Some(&self.in_force.load_full()), Vec::new()))),
+                Err(error) => Some((None, Err(error))),
+            });
+        let read = read.map_or_else(|busy| Some((None, Err(busy.into()))), Option::flatten);
+        let Some((digest, built)) = read else { return Ok(false) };
+        *seen = digest;
         *self.refused.lock().unwrap_or_else(PoisonError::into_inner) = built.as_ref().err().map(ToString::to_string);
         self.in_force.store(Arc::new(built?));
         Ok(true)

@@ -195,16 +195,25 @@ async fn a_lone_server_certificate_is_sent_with_its_intermediates_from_the_trust
     }
     let tls = pki.server(ClientAuth::None);
     pki.write("trust.pem", "<h1>Not found</h1>");
-    assert!(tls.reload_if_changed().is_err(), "the chain stays in force");
+    assert!(tls.reload(true).is_err(), "the chain stays in force");
 }
 
 #[test]
-fn a_file_that_is_written_in_place_is_unfinished_until_it_stays_the_same() {
+fn a_file_that_is_written_in_place_is_loaded_once_it_stays_the_same() {
     let pki = Pki::new();
     let tls = pki.server(ClientAuth::Require);
-    assert!(!tls.has_unfinished_file());
-    pki.write("trust.pem", &pki.authorities.each_ref().map(|it| it.pem()).concat());
-    assert_eq!([(); 2].map(|()| tls.has_unfinished_file()), [true, false]);
+    let mut text = pki.authorities[0].pem();
+    let mut append_and_reload = || {
+        text += &pki.authorities[1].pem();
+        pki.write("trust.pem", &text);
+        let later = std::time::SystemTime::now() + Duration::from_secs(3600);
+        std::fs::File::open(pki.file("trust.pem")).unwrap().set_modified(later).unwrap();
+        tls.reload(false).ok()
+    };
+    assert_eq!([(); 5].map(|()| append_and_reload()), [Some(false), Some(false), Some(false), None, Some(false)]);
+    assert!(tls.reload_error().unwrap().contains("trust.pem keeps changing"));
+    assert!(tls.reload(false).unwrap());
+    assert_eq!(tls.reload_error(), None);
 }
 
 async fn tls_client(connector: &TlsConnector, stream: TcpStream) -> std::io::Result<TlsStream<TcpStream>> {
@@ -529,23 +538,23 @@ mod tls {
         let server = Server::new(Kind::Tls(Arc::clone(&tls)));
         let connector = pki.client(Some(&pki.client));
         meet(&server, &connector).await.unwrap();
-        assert!(!tls.reload_if_changed().unwrap());
+        assert!(!tls.reload(true).unwrap());
 
         // A client with a revoked certificate cannot resume its session either.
         crl(&pki.revocations(0, &[1, SERIAL]));
-        assert!(tls.reload_if_changed().unwrap());
+        assert!(tls.reload(true).unwrap());
         assert_eq!(meet(&server, &connector).await.unwrap_err().cause(), "tls_handshake");
         // An invalid file is reported once, and the previous configuration remains in use.
         crl("nonsense");
-        assert!(matches!(tls.reload_if_changed(), Err(TlsError::File { .. })));
-        assert!(!tls.reload_if_changed().unwrap());
+        assert!(matches!(tls.reload(true), Err(TlsError::File { .. })));
+        assert!(!tls.reload(true).unwrap());
         assert!(meet(&server, &connector).await.is_err());
         // Without the revocation list of its authority, a certificate cannot be checked and is refused.
         crl(&pki.revocations(1, &[]));
-        assert!(tls.reload_if_changed().unwrap());
+        assert!(tls.reload(true).unwrap());
         assert!(meet(&server, &connector).await.is_err());
         crl(&[pki.revocations(0, &[]), pki.revocations(1, &[SERIAL])].concat());
-        assert!(tls.reload_if_changed().unwrap());
+        assert!(tls.reload(true).unwrap());
         meet(&server, &connector).await.unwrap();
 
         crl("-----BEGIN X509 CRL-----\nAAAA\n-----END X509 CRL-----\n");

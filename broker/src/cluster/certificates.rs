@@ -1,7 +1,7 @@
 //! Certificates for the connections between nodes, which are loaded again when their files change.
 
 use super::network::check_certificates;
-use base_files::Validity;
+use base_files::{Validity, Watch};
 use base_rpc::{Rpc, Security, Tls};
 use hermod_data_path::machine::certificates::PortCertificates;
 use node_config::ClusterTls;
@@ -13,6 +13,7 @@ use std::sync::Arc;
 pub(crate) struct NodeCertificates {
     files: ClusterTls,
     rpc: Arc<Rpc>,
+    watch: Mutex<Watch>,
     loaded: Mutex<Loaded>,
 }
 
@@ -24,13 +25,15 @@ struct Loaded {
 
 impl NodeCertificates {
     pub(super) fn new(files: ClusterTls, in_force: Tls, rpc: Arc<Rpc>) -> Self {
-        Self { files, rpc, loaded: Mutex::new(Loaded { in_force, refused: None }) }
+        let watch = Mutex::new(Watch::new([&*files.cert_file, &files.key_file, &files.trust_certs_file]));
+        Self { files, rpc, watch, loaded: Mutex::new(Loaded { in_force, refused: None }) }
     }
 }
 
 impl PortCertificates for NodeCertificates {
-    fn reload_if_changed(&self) -> Result<bool, String> {
-        let found = check_certificates(&self.files);
+    fn reload(&self, force: bool) -> Result<bool, String> {
+        let found = self.watch.lock().read(force, |_| check_certificates(&self.files).map_err(|it| it.to_string()));
+        let Some(found) = found.unwrap_or_else(|busy| Some(Err(busy.to_string()))) else { return Ok(false) };
         let mut loaded = self.loaded.lock();
         match found {
             Ok(found) => {
@@ -42,8 +45,7 @@ impl PortCertificates for NodeCertificates {
                 loaded.in_force = found;
                 Ok(true)
             }
-            Err(error) => {
-                let why = error.to_string();
+            Err(why) => {
                 let is_known = loaded.refused.as_ref() == Some(&why);
                 loaded.refused = Some(why.clone());
                 if is_known { Ok(false) } else { Err(why) }

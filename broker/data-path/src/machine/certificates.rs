@@ -27,13 +27,9 @@ const REPEAT_AFTER: u32 = 86_400;
 /// Certificates of one port.
 pub trait PortCertificates: Send + Sync {
     /// Loads the certificates again if their files have changed, and returns whether that was the case. If the new
-    /// files can't be used, the old certificates stay in force, and the error is returned only once.
-    fn reload_if_changed(&self) -> Result<bool, String>;
-
-    /// Returns whether a file may still be written, so that a periodic reload has to wait.
-    fn has_unfinished_file(&self) -> bool {
-        false
-    }
+    /// files can't be used, the old certificates stay in force, and the error is returned only once. Without `force`,
+    /// skips files that may still be written.
+    fn reload(&self, force: bool) -> Result<bool, String>;
 
     /// Stores which CAs the port has trusted, so that it still knows them after a restart.
     fn save_authorities(&self) -> std::io::Result<()> {
@@ -58,12 +54,8 @@ pub trait PortCertificates: Send + Sync {
 }
 
 impl PortCertificates for Tls {
-    fn reload_if_changed(&self) -> Result<bool, String> {
-        self.reload_if_changed().map_err(|error| error.to_string())
-    }
-
-    fn has_unfinished_file(&self) -> bool {
-        self.has_unfinished_file()
+    fn reload(&self, force: bool) -> Result<bool, String> {
+        self.reload(force).map_err(|error| error.to_string())
     }
 
     fn save_authorities(&self) -> std::io::Result<()> {
@@ -182,8 +174,8 @@ impl Certificates {
     /// Without `force`, skips a port whose files may still be written.
     pub fn reload(&self, force: bool) -> bool {
         let mut has_changed = false;
-        for (port, certificates) in self.0.iter().filter(|(_, it)| force || !it.has_unfinished_file()) {
-            match certificates.reload_if_changed() {
+        for (port, certificates) in &self.0 {
+            match certificates.reload(force) {
                 Ok(true) => {
                     save_authorities(port, &**certificates);
                     info!(port, "the certificates of {port} were read again; new connections use them");
@@ -263,7 +255,7 @@ mod tests {
     struct Fixed(Validity);
 
     impl PortCertificates for Fixed {
-        fn reload_if_changed(&self) -> Result<bool, String> {
+        fn reload(&self, _: bool) -> Result<bool, String> {
             Ok(false)
         }
 
