@@ -79,6 +79,12 @@ impl RangeId {
         self.lineage >> 32 == other.lineage >> 32
     }
 
+    /// Like [`Self::shares_cluster_with`], but two ranges with the same number must have the same lineage.
+    #[must_use]
+    pub fn is_same_cluster(self, other: Self) -> bool {
+        if self.id == other.id { self.lineage == other.lineage } else { self.shares_cluster_with(other) }
+    }
+
     /// Returns the id that this range has after a recovery from a lost majority at time `at`. The recovery creates a
     /// new Raft group, so the id contains a new number (`epoch`). The new number is higher than the present one, and
     /// higher than `above`. If two surviving replicas each recover the range at the same moment, their new groups get

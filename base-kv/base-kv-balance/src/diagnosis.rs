@@ -194,10 +194,7 @@ fn best_views(landscape: &Landscape) -> Vec<&ReplicaView> {
 /// Returns whether a range belongs to a second cluster of which no node will return.
 fn is_of_evicted_cluster(landscape: &Landscape, range: RangeId) -> bool {
     let remaining = || replicas(landscape).filter(|(_, node, _)| !matches!(node.liveness, Liveness::Removed(_)));
-    let is_related = |other: RangeId| {
-        if other.id == range.id { other.lineage == range.lineage } else { other.shares_cluster_with(range) }
-    };
-    remaining().next().is_some() && !remaining().any(|(_, _, view)| is_related(view.range))
+    remaining().next().is_some() && !remaining().any(|(_, _, view)| view.range.is_same_cluster(range))
 }
 
 fn examine(landscape: &Landscape, view: &ReplicaView, wanted: u32, problems: &mut Vec<Problem>) -> RangeHealth {

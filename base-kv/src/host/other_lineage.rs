@@ -171,12 +171,6 @@ enum Cause {
 /// A replica on this node, and the range that the other cluster has for the same store.
 type Pair = (Arc<Replica>, RangeId);
 
-/// Returns whether two ranges of one store belong to the same cluster. If the store is spread over several ranges,
-/// these have different lineages with the same upper half ([`Inner::new_lineage`]).
-fn is_same_cluster(a: RangeId, b: RangeId) -> bool {
-    if a.id == b.id { a.lineage == b.lineage } else { a.shares_cluster_with(b) }
-}
-
 /// Returns whether `replicas` include some, but not all ranges of a store that is spread over several ones.
 fn lacks_range<'a>(replicas: impl Iterator<Item = &'a LineageReplica>) -> bool {
     let known: BTreeSet<(&str, u64)> = replicas.map(|replica| (replica.store.as_str(), replica.range.id)).collect();
@@ -222,7 +216,7 @@ impl super::Host {
         let smaller = first.range.lineage < successor.lineage;
         let is_mine = |side: &&LineageReplica| {
             let mut mine = pairs.iter().map(|(replica, _)| (replica.store, replica.range));
-            mine.any(|(store, range)| store == side.store && is_same_cluster(range, side.range))
+            mine.any(|(store, range)| store == side.store && range.is_same_cluster(side.range))
         };
         let mut ours = inner.sides().await?;
         ours.retain(|side| !side.left);
@@ -234,7 +228,7 @@ impl super::Host {
         let left = Side::of(ours.iter().filter(is_mine).filter(|side| side.left)).rank;
         let left = if merged { Rank::Data } else { left };
         let is_theirs = |side: &&LineageReplica| {
-            pairs.iter().any(|(replica, other)| replica.store == side.store && is_same_cluster(*other, side.range))
+            pairs.iter().any(|(replica, other)| replica.store == side.store && other.is_same_cluster(side.range))
         };
         // Once a member has joined the other cluster, the rest has to follow, and ranges disappear with their nodes.
         let has_begun = ours.iter().filter(is_theirs).any(|side| !side.left);
@@ -307,7 +301,7 @@ impl Inner {
         let mut pairs = self.pairs(&theirs);
         for sides in followers.into_iter().flatten() {
             // A follower may have left that cluster already.
-            if sides.iter().any(|side| !side.left && is_same_cluster(side.range, other.range)) {
+            if sides.iter().any(|side| !side.left && side.range.is_same_cluster(other.range)) {
                 theirs.extend(sides);
             }
         }
@@ -332,7 +326,7 @@ impl Inner {
             let same = theirs.iter().filter(|side| !side.left && side.store == replica.store);
             let Some(other) = same.min_by_key(|side| side.range.id != replica.range.id) else { return Vec::new() };
             missing.remove(replica.store);
-            if !is_same_cluster(replica.range, other.range) {
+            if !replica.range.is_same_cluster(other.range) {
                 pairs.push((replica, other.range));
             }
         }
@@ -362,7 +356,7 @@ impl Inner {
         let used: Vec<_> =
             sides.iter().filter(|side| !side.left).map(|side| (side.store.clone(), side.range)).collect();
         sides.retain(|side| {
-            !side.left || !used.iter().any(|(store, range)| *store == side.store && is_same_cluster(*range, side.range))
+            !side.left || !used.iter().any(|(store, range)| *store == side.store && range.is_same_cluster(side.range))
         });
         Ok(sides)
     }
@@ -563,12 +557,12 @@ impl Inner {
             return Ok(false);
         };
         let note = Archived::find(&*self.shared.log, Slot(last.counter))?;
-        let left = note.filter(|note| note.successor.is_some_and(|successor| !is_same_cluster(successor, range)));
+        let left = note.filter(|note| note.successor.is_some_and(|successor| !successor.is_same_cluster(range)));
         let lately = left.is_some_and(|note| {
             let ago = Duration::from_millis(self.shared.clock.wall().since(note.at));
             ago < LEFT_LATELY
         });
-        Ok(lately && is_same_cluster(last.range, range))
+        Ok(lately && last.range.is_same_cluster(range))
     }
 
     /// Returns the reply for a node that compares the data of two clusters: the replicas on this node, and their
