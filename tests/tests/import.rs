@@ -149,6 +149,8 @@ fn clients_and_bridges_wait_for_an_awaited_import_only_once() -> io::Result<()> 
         wait_until("the node decides", LIMIT, || Ok(Client::refused(at, &probe).is_ok_and(|it| it == code)))
     };
     until_code(0x88)?;
+    let (code, said) = cluster.run(1, &["backup", "create", &scratch.path().join("early").to_string_lossy()])?;
+    assert!(code != Some(0) && said.contains("waits for an import"), "{said}");
 
     let mut packet = Vec::new();
     wire::subscribe(&mut packet, Level::V5, 1, &[("commands/#", 1)]);

@@ -159,6 +159,9 @@ impl Backups {
         if self.node.conditions.has(Condition::Restoring) {
             return Err(AskError::conflict("a backup would be incomplete, because this cluster waits for a restore"));
         }
+        if self.node.conditions.has(Condition::AwaitingImport) {
+            return Err(AskError::conflict("a backup would be incomplete, because this cluster waits for an import"));
+        }
         let turn = Arc::clone(&self.turn).try_lock_owned();
         let turn = turn.map_err(|_| AskError::conflict("this node is making another backup already"))?;
         let without_quorum = options.without_quorum.unwrap_or(false);
