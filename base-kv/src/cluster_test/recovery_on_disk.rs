@@ -5,7 +5,7 @@ use super::harness::{Journal, SOON, command, lead, soon, until, with_all_votes, 
 use super::recovery::{order, sorted};
 use crate::raft::Proposal;
 use crate::raft::wire::{Address, kind};
-use crate::{ExecuteError, Host, KvConfig, Range, RangeSpec, ReportedFormats};
+use crate::{ExecuteError, Host, KvConfig, OpenError, Range, RangeSpec, ReportedFormats};
 use base_kv_api::balance::{Command, Role};
 use base_kv_api::{MutateError, NEWEST_LOG_FORMAT, OLDEST_LOG_FORMAT, RangeClient, RangeId};
 use base_rpc::{Lane, MemHub, Mesh, Service};
@@ -33,7 +33,16 @@ async fn open_like_a_new_member(hub: &MemHub, dir: &Path, node: u64, run: u64) -
     let data_dir = dir.join(node.to_string());
     let config = KvConfig { data_dir, min_free_bytes: 0, deadline: SOON, ..KvConfig::default() };
     let mesh = Arc::new(hub.enter(run));
-    let host = Host::open_with_mesh(config, mesh, Arc::new(SystemClock), Arc::new(())).unwrap();
+    let host = soon(async {
+        loop {
+            match Host::open_with_mesh(config.clone(), mesh.clone(), Arc::new(SystemClock), Arc::new(())) {
+                // The tasks of the previous host have not ended yet.
+                Err(OpenError::InUse { .. }) => tokio::task::yield_now().await,
+                opened => break opened.unwrap(),
+            }
+        }
+    })
+    .await;
     host.register(RangeSpec::whole("inbox"), Box::new(Journal)).unwrap();
     host.start().await.unwrap();
     let range = host.client(RangeSpec::whole("inbox"));

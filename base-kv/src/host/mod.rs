@@ -383,8 +383,8 @@ impl Host {
     }
 
     /// Stops all replicas and writes all data to disk. Waiting commands get the error
-    /// [`base_kv_api::MutateError::Stopped`]. A second call does nothing. Another host can open the directory after
-    /// this host and all its [`Range`]s have been dropped.
+    /// [`base_kv_api::MutateError::Stopped`]. A second call does nothing. Another host can open the directory once
+    /// this host and all its [`Range`]s have been dropped, and their tasks have ended.
     ///
     /// # Errors
     /// Fails if the last flush fails. Acknowledged commands are in the Raft log even then.
