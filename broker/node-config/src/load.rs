@@ -68,7 +68,7 @@ pub struct Loaded {
 
 /// Maximum size in bytes of an MQTT packet from a client if the node is part of a cluster. Nodes forward messages to
 /// each other in requests of at most 16 MiB, and one request may contain several messages.
-pub(crate) const PACKET_BETWEEN_NODES: u32 = 12 << 20;
+pub const PACKET_BETWEEN_NODES: u32 = 12 << 20;
 
 impl Loaded {
     /// Returns the maximum number of voters of each store, with the source of the value, for log messages.

@@ -16,7 +16,7 @@ use management::AskError;
 use management::model::{ForeignData, ForeignMessage, ForeignSession, ForeignState, ImportResult};
 use mqtt_auth::{Principal, UserName};
 use mqtt_codec::{Decoder, Packet, Publish, Role, Version};
-use node_config::NodeConfig;
+use node_config::{NodeConfig, PACKET_BETWEEN_NODES};
 use ring::digest::{SHA256, digest};
 use std::num::{NonZeroU16, NonZeroU32};
 use std::sync::Arc;
@@ -163,10 +163,19 @@ impl Nodes {
         let ForeignSession { number, client_id, state, subscriptions, messages } = session;
         let client = valid(ClientId::new(client_id).ok(), "a client id in the import")?;
         let inbox = ClientKey { tenant: tenant.clone(), client };
+        // A repeated import can't add a message to the middle of a queue, so a low setting must not keep one out.
+        let max = self.node.tenants.settings(tenant).max_user_payload_bytes.max(PACKET_BETWEEN_NODES) as usize;
         let mut entries = Vec::new();
         for ForeignMessage { number: seq, packet } in messages {
             let (message, publish) = self.publish_of(&packet)?;
-            if self.fits(tenant, &message, false, left_out) {
+            if message.payload.len() > max {
+                left_out.push(format!(
+                    "a message with the topic {:?} from the queue of client {:?}: it has more than {max} bytes, and a \
+                     repeated import won't add it",
+                    message.topic.as_str(),
+                    inbox.client.as_str()
+                ));
+            } else {
                 let (qos, retain, subscription_identifiers) =
                     (publish.qos, publish.retain, publish.subscription_identifiers);
                 entries.push(Entry {

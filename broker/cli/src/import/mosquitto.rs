@@ -137,10 +137,13 @@ fn broker(settings: &Section<'_>, file: &mut NodeFile) -> Result<(), String> {
     let expiry = settings.find("persistent_client_expiration").map(|setting| {
         seconds(setting.take()).ok_or_else(|| setting.refusal("the time must be a number with s, h, d, w, m or y"))
     });
+    // Mosquitto's queue limit doesn't count the in-flight messages, of which it allows 20 by default.
+    let in_flight = limit("max_inflight_messages", 65_535);
+    let queued = limit("max_queued_messages", u32::MAX.into()).map(|queued| queued + in_flight.unwrap_or(20));
     for (key, number) in [
-        ("SendingMaximum", limit("max_inflight_messages", 65_535)),
-        ("SessionInboxSize", limit("max_queued_messages", u32::MAX.into())),
-        ("SessionInboxBytes", limit("max_queued_bytes", u64::MAX / 2)),
+        ("SendingMaximum", in_flight),
+        ("SessionInboxSize", queued.map(|queued| queued.min(u32::MAX.into()))),
+        ("SessionInboxBytes", limit("max_queued_bytes", u64::MAX / 2).or(Some(u64::MAX / 2))),
         ("MaxUserPayloadBytes", limit("max_packet_size", PACKET_MAX).into_iter().chain(of_payload).min()),
         ("MaxKeepAliveSeconds", settings.take_number("max_keepalive")),
         ("MaxSessionExpirySeconds", Some(expiry.transpose()?.unwrap_or(u64::MAX).min(u32::MAX.into()))),
