@@ -470,7 +470,8 @@ stateStoreConfig:
   # new sessions before their old ones are back (docs/backups.md). It has no effect after the restore. (true or false)
   awaitRestore: false
   # Whether to refuse clients and hold bridges until `hermod import` has loaded a Mosquitto database, so that its
-  # sessions miss no message (docs/access.md). It has no effect after that import. (true or false)
+  # sessions miss no message (docs/access.md). It has no effect after that import, or after a full restore.
+  # (true or false)
   awaitImport: false
   # Disk usage (as `df` reports it for dataDir) at which the node raises a warning in its log, /health, /ready and
   # hermod_disk_alarm. 100: never. (1 to 100 %)

@@ -11,6 +11,9 @@ use std::process::{Command, Output};
 use std::time::{Duration, UNIX_EPOCH};
 use tempfile::TempDir;
 
+const LIMIT: Duration = Duration::from_secs(300);
+const AWAIT: &str = "-DstateStoreConfig.awaitImport=true";
+
 /// Imports a file of Mosquitto into a node. `broker/cli/src/import/database_test.rs` describes the files.
 fn import(node: &Node, file: &Path) -> io::Result<Output> {
     let token = node.scratch().join("data/api-token");
@@ -130,7 +133,6 @@ fn a_shorter_maximum_expiry_applies_from_the_import_on() -> io::Result<()> {
 
 #[test]
 fn clients_and_bridges_wait_for_an_awaited_import_only_once() -> io::Result<()> {
-    const LIMIT: Duration = Duration::from_secs(300);
     let (net, scratch, remote) = (Net::loopback(2), TempDir::new()?, Node::start_default()?);
     let mut there = Client::connect(remote.mqtt(), &Connect::persistent(Level::V5, "up"))?;
     there.subscribe("commands/#", 1)?;
@@ -140,7 +142,7 @@ fn clients_and_bridges_wait_for_an_awaited_import_only_once() -> io::Result<()> 
     there.publish("commands/pump", "off", 1, false)?;
     let topics = "[{topic: 'commands/#', direction: in}, {topic: readings}]";
     let bridge = format!("-Dbridges={{up: {{remote: {{url: 'mqtt://{}'}}, topics: {topics}}}}}", remote.mqtt());
-    let arguments = vec!["-DstateStoreConfig.awaitImport=true".to_owned(), bridge];
+    let arguments = vec![AWAIT.to_owned(), bridge];
     let mut cluster = Cluster::prepare(&net, ClusterSetup { arguments, ..ClusterSetup::of(2)? }, scratch.path())?;
     (0..2).try_for_each(|node| cluster.launch(node))?;
     let (at, pump) = (cluster.mqtt(1), Connect::persistent(Level::V5, "pump"));
@@ -151,6 +153,8 @@ fn clients_and_bridges_wait_for_an_awaited_import_only_once() -> io::Result<()> 
     until_code(0x88)?;
     let (code, said) = cluster.run(1, &["backup", "create", &scratch.path().join("early").to_string_lossy()])?;
     assert!(code != Some(0) && said.contains("waits for an import"), "{said}");
+    let (_, said) = cluster.run(1, &["bridges"])?;
+    assert!(said.contains("restored or imported"), "{said}");
 
     let mut packet = Vec::new();
     wire::subscribe(&mut packet, Level::V5, 1, &[("commands/#", 1)]);
@@ -170,6 +174,52 @@ fn clients_and_bridges_wait_for_an_awaited_import_only_once() -> io::Result<()> 
     assert_eq!([device.message()?.payload, there.message()?.payload], ["off", "7"]);
     cluster.kill(1).and_then(|()| cluster.launch(1))?;
     until_code(0)
+}
+
+#[test]
+fn an_import_at_a_node_that_does_not_wait_unblocks_the_others_and_so_does_a_restore() -> io::Result<()> {
+    let (net, scratch) = (Net::loopback(2), TempDir::new()?);
+    let mut cluster = Cluster::prepare(&net, ClusterSetup::of(2)?, scratch.path())?;
+    cluster.launch(0)?;
+    cluster.change_arguments(vec![AWAIT.to_owned()]);
+    cluster.launch(1)?;
+    let until_said =
+        |command: &[&str], wanted: &str| wait_until(wanted, LIMIT, || Ok(cluster.run(0, command)?.1.contains(wanted)));
+    until_said(&["status"], "until a database is imported")?;
+    let part = json!({"source": "0123456789abcdef", "isLast": true}).to_string();
+    wait_until("the import is complete", LIMIT, || {
+        Ok(cluster.ask(0, "POST /api/v1/import", &part)?.1.contains(r#""isUnfinished":false"#))
+    })?;
+    wait_until("the other node is ready", LIMIT, || Ok(cluster.unready(1).is_none()))?;
+
+    let file = scratch.path().join("backup").display().to_string();
+    wait_until("a backup succeeds", LIMIT, || Ok(cluster.run(0, &["backup", "create", &file])?.0 == Some(0)))?;
+    let directory = TempDir::new()?;
+    let setup = ClusterSetup { arguments: vec![AWAIT.to_owned()], ..ClusterSetup::of(1)? };
+    let net = Net::loopback(1);
+    let mut new = Cluster::prepare(&net, setup, directory.path())?;
+    new.launch(0)?;
+    wait_until("the restore succeeds", LIMIT, || Ok(new.run(0, &["restore", &file])?.0 == Some(0)))?;
+    assert_eq!(Client::refused(new.mqtt(0), &Connect::clean(Level::V5, "device"))?, 0);
+    Ok(())
+}
+
+#[test]
+fn a_queued_message_is_imported_even_if_clients_may_not_send_such_a_large_one() -> io::Result<()> {
+    let top = "tenantSettings: {MaxUserPayloadBytes: 200}\n".to_owned();
+    let (node, payload, mut packet) =
+        (Node::start(NodeSetup { top, ..NodeSetup::default() })?, [b'x'; 300], Vec::new());
+    let publish = wire::Publish { topic: b"image", payload: &payload, qos: 1, packet_id: 1, retain: false, dup: false };
+    wire::publish(&mut packet, Level::V5, &publish);
+    let (state, message) = (json!({"expirySeconds": 600, "nextNumber": 2}), Base64::encode_string(&packet));
+    let session =
+        json!({"number": 1, "clientId": "viewer", "state": state, "messages": [{"number": 1, "packet": message}]});
+    let data = json!({"source": "0123456789abcdef", "sessions": [session], "isLast": true});
+    let (status, result) = node.ask("POST /api/v1/import", &[], &data.to_string())?;
+    assert!(status == 200 && result.contains(r#""leftOut":[]"#), "{result}");
+    let mut viewer = Client::connect(node.mqtt(), &Connect::persistent(Level::V5, "viewer"))?;
+    assert_eq!(viewer.message()?.payload.len(), payload.len());
+    Ok(())
 }
 
 #[test]

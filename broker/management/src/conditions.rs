@@ -210,11 +210,11 @@ conditions! {
         );
     // Only the import's own messages pass.
     AwaitingImport "awaiting_import" =>
-        row("import", Critical, Cluster, "this node accepts no clients and no messages until a database is imported")
+        row("import", Critical, Node, "this node accepts no clients and no messages until a database is imported")
         .blocks(&[Ready, Connect, Publish, Will])
         .remedy(
-            "Run `hermod import mosquitto.db`, or repeat it if it was interrupted. To start without that data, remove \
-             stateStoreConfig.awaitImport",
+            "Run `hermod import mosquitto.db`, or repeat it if it was interrupted. If you have a later backup, run \
+             `hermod restore FILE` instead. To start without data, remove stateStoreConfig.awaitImport",
         );
     // A client would trigger the will of its connection to the lost region.
     Promoting "promoting" =>

@@ -264,7 +264,7 @@ section! {
         /// starting new sessions before their old ones are back (docs/backups.md). It has no effect after the restore.
         await_restore: bool = false, "awaitRestore";
         /// Whether to refuse clients and hold bridges until `hermod import` has loaded a Mosquitto database, so that
-        /// its sessions miss no message (docs/access.md). It has no effect after that import.
+        /// its sessions miss no message (docs/access.md). It has no effect after that import, or after a full restore.
         await_import: bool = false, "awaitImport";
         /// Disk usage (as `df` reports it for dataDir) at which the node raises a warning in its log, /health, /ready
         /// and hermod_disk_alarm. 100: never.

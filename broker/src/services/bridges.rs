@@ -129,11 +129,12 @@ impl Bridges {
         running.values().for_each(|bridge| bridge.queue.look());
         let describe = |(name, definition): (String, Definition)| {
             let (tenant, remote) = (other_tenant(&definition.session.tenant), definition.urls().to_vec());
-            let why = match waiting.contains(&name) {
-                true => "waits for the end of the restore that has added it",
-                false => {
-                    "no node runs it: its session has no leader, or the configuration of the leader lacks the bridge"
-                }
+            let why = if self.are_held() {
+                "waits until the cluster's data is restored or imported"
+            } else if waiting.contains(&name) {
+                "waits for the end of the restore that has added it"
+            } else {
+                "no node runs it: its session has no leader, or the configuration of the leader lacks the bridge"
             };
             let state = match running.get(&name) {
                 Some(running) => Bridge { node: Some(self.name.clone()), ..running.state() },

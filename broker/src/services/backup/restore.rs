@@ -34,7 +34,7 @@ use tracing::{debug, warn};
 /// Name of the shared setting with the full restore in progress. A partial one is named `restore/TENANT`.
 const RESTORE: &str = "restore";
 /// Name of the shared setting with the number of the backup from which the whole cluster was restored.
-const RESTORED: &str = "restored";
+pub(super) const RESTORED: &str = "restored";
 /// Name of the shared setting with [`Progress::active_millis`] of the last abandoned restore whose sessions expire.
 const ABANDONED: &str = "abandoned";
 /// Number of records that are sent to a store at the same time.
@@ -476,6 +476,7 @@ impl Backups {
         // The caller may connect clients at once, before `keep_clients_away` sees the change.
         if progress.is_whole() {
             self.node.conditions.set(Condition::Restoring, false);
+            self.node.conditions.set(Condition::AwaitingImport, false);
         }
         Ok(end)
     }
