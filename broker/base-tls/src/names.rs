@@ -45,8 +45,13 @@ fn compare(name: &GeneralName<'_>, subtrees: Option<&[GeneralSubtree<'_>]>) -> V
 /// Returns whether a name is in the subtree `base`, or `None` if that can't be decided.
 fn is_within(name: &GeneralName<'_>, base: &GeneralName<'_>) -> Option<bool> {
     Some(match (name, base) {
+        (GeneralName::DNSName(name), _) if name.ends_with('.') => return None,
         (GeneralName::DNSName(name), GeneralName::DNSName(base)) => {
-            base.is_empty() || is_host(name, base) || is_host(name, &format!(".{base}"))
+            let is_below = base.is_empty() || is_host(name, base) || is_host(name, &format!(".{base}"));
+            // A wildcard also stands for the siblings of `base`.
+            let covers =
+                name.strip_prefix("*.").zip(base.split_once('.')).is_some_and(|(own, (_, of))| is_host(own, of));
+            return (is_below || !covers).then_some(is_below);
         }
         (GeneralName::RFC822Name(name), GeneralName::RFC822Name(base)) => {
             let (mailbox, host) = name.rsplit_once('@')?;
@@ -88,6 +93,10 @@ mod tests {
             (DNSName("a.example"), DNSName("a.example"), Some(true)),
             (DNSName("aa.example"), DNSName("a.example"), Some(false)),
             (DNSName("a.example"), DNSName(".a.example"), Some(false)),
+            (DNSName("adm.a.example."), DNSName("adm.a.example"), None),
+            (DNSName("*.a.example"), DNSName("adm.a.example"), None),
+            (DNSName("*.a.example"), DNSName("a.example"), Some(true)),
+            (DNSName("*.a.example"), DNSName("adm.b.example"), Some(false)),
             (RFC822Name("ann@a.example"), RFC822Name("a.example"), Some(true)),
             (RFC822Name("ann@b.a.example"), RFC822Name("a.example"), Some(false)),
             (RFC822Name("ann@a.example"), RFC822Name("bob@a.example"), Some(false)),
