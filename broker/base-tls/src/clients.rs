@@ -12,6 +12,7 @@ use rustls::{
     CertificateError, DigitallySignedStruct, DistinguishedName, Error, OtherError, RootCertStore, SignatureScheme,
 };
 use std::collections::HashSet;
+use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 use webpki::{EndEntityCert, KeyUsage, VerifiedPath};
@@ -30,6 +31,18 @@ pub struct ClientPolicy {
 #[derive(Debug, thiserror::Error)]
 #[error("certificate {0} in the file is damaged; reissue or remove it")]
 pub struct DamagedAuthority(usize);
+
+/// Reason for refusing a certificate that a trusted CA has signed.
+#[derive(thiserror::Error)]
+#[error("a CA in its chain has expired, or its purposes, name constraints or path length exclude this certificate")]
+struct BeyondLimits;
+
+/// rustls shows this form in its errors.
+impl fmt::Debug for BeyondLimits {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, out)
+    }
+}
 
 /// Verifier of client certificates.
 #[derive(Debug)]
@@ -150,6 +163,12 @@ impl TrustedClients {
         &self.unchecked
     }
 
+    /// Returns whether every client is refused, because each trusted CA has expired or is not meant for clients.
+    #[must_use]
+    pub fn refuses_all(&self, now: UnixTime) -> bool {
+        !self.limits.allow_any(now)
+    }
+
     /// Finds a path to a trusted CA that meets the limits of all CAs, and on which no certificate is revoked.
     fn verify_version_3(
         &self,
@@ -202,11 +221,11 @@ impl TrustedClients {
         old.check(now)?;
         let is_allowed = |index| self.limits.allow(index, std::slice::from_ref(old.certificate()), now);
         let authorities = self.authorities.iter().enumerate().filter_map(|(index, der)| Some((index, parse(der)?)));
-        let signers =
-            authorities.filter(|(index, it)| old.is_signed_by(it) && (self.revoked[*index] || is_allowed(*index)));
-        let signers = signers.map(|(index, it)| (it, self.revoked[index]));
-        match signers.min_by_key(|(_, is_revoked)| *is_revoked) {
-            None => Err(CertificateError::UnknownIssuer),
+        let mut signers = authorities.filter(|(_, it)| old.is_signed_by(it)).peekable();
+        signers.peek().ok_or(CertificateError::UnknownIssuer)?;
+        let signers = signers.filter(|(index, _)| self.revoked[*index] || is_allowed(*index));
+        match signers.map(|(index, it)| (it, self.revoked[index])).min_by_key(|(_, is_revoked)| *is_revoked) {
+            None => Err(certificate_error(webpki::Error::CertDistrusted)),
             Some((_, true)) => Err(CertificateError::Revoked),
             Some(_) if self.lists.is_empty() => Ok(()),
             Some((authority, _)) => self.lists.check(old.certificate(), Role::Client, authority.public_key()),
@@ -228,7 +247,8 @@ fn certificate_error(error: webpki::Error) -> CertificateError {
         Cause::CertNotValidYet { time, not_before } => CertificateError::NotValidYetContext { time, not_before },
         Cause::CertExpired { time, not_after } => CertificateError::ExpiredContext { time, not_after },
         Cause::InvalidCertValidity => CertificateError::Expired,
-        Cause::UnknownIssuer | Cause::CertDistrusted => CertificateError::UnknownIssuer,
+        Cause::UnknownIssuer => CertificateError::UnknownIssuer,
+        Cause::CertDistrusted => CertificateError::Other(OtherError(Arc::new(BeyondLimits))),
         Cause::CertRevoked => CertificateError::Revoked,
         Cause::UnknownRevocationStatus => CertificateError::UnknownRevocationStatus,
         Cause::InvalidSignatureForPublicKey => CertificateError::BadSignature,

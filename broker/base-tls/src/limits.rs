@@ -42,6 +42,11 @@ impl Limits {
             && self.allow_through(anchor, chain, now)
     }
 
+    /// Returns whether the purposes and dates of any trusted certificate allow clients.
+    pub(crate) fn allow_any(&self, now: UnixTime) -> bool {
+        (0..self.0.len()).any(|index| self.allow_through(index, &[], now))
+    }
+
     fn is_authority(&self, index: usize, now: UnixTime) -> bool {
         parse(&self.0[index].der).is_some_and(|it| may_sign(&it, now))
     }

@@ -12,6 +12,7 @@ use rcgen::{
     NameConstraints, SanType, date_time_ymd,
 };
 use rustls::pki_types::UnixTime;
+use rustls::server::danger::ClientCertVerifier;
 
 fn root_factory_and_device() -> [Party; 3] {
     let root = Party::new("root", 1, Kind::Authority, None);
@@ -126,6 +127,18 @@ fn a_trusted_ca_with_constraints_on_email_addresses_can_sign_clients_directly() 
         accepts(&verifier(&[&root], &[]), &device, &[])
     };
     assert_eq!(["d@a.example", "d@b.example"].map(accepted), [true, false]);
+}
+
+#[test]
+fn a_root_that_is_only_for_servers_is_reported_and_named_as_the_cause() {
+    let for_servers = |it: &mut CertificateParams| it.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
+    let root = Party::with("root", 1, Kind::Authority, None, |it, _| for_servers(it));
+    let (device, other) =
+        (Party::new("device", 2, Kind::Client, Some(&root)), Party::new("other", 3, Kind::Authority, None));
+    let (alone, now) = (verifier(&[&root], &[]), UnixTime::now());
+    assert!(alone.refuses_all(now) && !verifier(&[&root, &other], &[]).refuses_all(now));
+    let error = alone.verify_client_cert(&device.der, &[], now).unwrap_err().to_string();
+    assert!(error.contains("its purposes"), "{error}");
 }
 
 #[test]

@@ -12,7 +12,7 @@ use arc_swap::ArcSwap;
 use base_files::{CredentialError, KeepsChanging, Validity, Watch, common_name, validity};
 use base_tls::{ClientPolicy, ListExpiry, RevocationLists, TrustedClients};
 use rustls::crypto::ring;
-use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer};
+use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer, UnixTime};
 use rustls::{ServerConfig, ServerConnection};
 use standing::Standing;
 use std::path::{Path, PathBuf};
@@ -214,6 +214,11 @@ impl Tls {
     /// Returns the names of the trusted intermediate CAs whose issuer has no revocation list.
     pub fn unchecked_authorities(&self) -> Vec<String> {
         self.in_force.load().clients.iter().flat_map(|clients| clients.unchecked_authorities()).cloned().collect()
+    }
+
+    /// Returns whether the listener asks for client certificates, but can accept none.
+    pub fn refuses_all_certificates(&self) -> bool {
+        self.in_force.load().clients.as_ref().is_some_and(|clients| clients.refuses_all(UnixTime::now()))
     }
 
     /// Returns the number of times that the files were loaded again.

@@ -5,7 +5,7 @@ use crate::cli::{CliError, ConfigSource, output};
 use crate::cluster::check_certificates;
 use crate::services::streams::declared;
 use clap::{Args, Subcommand};
-use hermod_data_path::machine::certificates::revocation_warnings;
+use hermod_data_path::machine::certificates::trust_warnings;
 use management::words::count;
 use mqtt_auth::{Access, Anonymous, Users};
 use mqtt_transport::{Tls, TlsError};
@@ -170,7 +170,7 @@ fn lenient_defaults(config: &NodeConfig) -> Vec<String> {
 
 /// Loads the TLS files of a port, and warns about gaps in its revocation checks.
 fn check_tls(port: &str, ssl: &SslConfig) -> Result<(), TlsError> {
-    revocation_warnings(port, &*Tls::load(tls_files(ssl))?).into_iter().for_each(output::warn);
+    trust_warnings(port, &*Tls::load(tls_files(ssl))?).into_iter().for_each(output::warn);
     Ok(())
 }
 

@@ -143,15 +143,20 @@ fn list_alarm(port: &str, certificates: &dyn PortCertificates, now: i64) -> Opti
     Some(Condition::CrlExpired.because(why).of(format!("revocation list of {port}")))
 }
 
-/// Returns the gaps in the revocation checks of a port, for `hermod config check`.
-pub fn revocation_warnings(port: &str, tls: &Tls) -> Vec<String> {
+/// Returns the flaws in a port's checks of client certificates, for `hermod config check`.
+pub fn trust_warnings(port: &str, tls: &Tls) -> Vec<String> {
     let unchecked = tls.unchecked_authorities().into_iter().map(|name| {
         format!(
             "crlFile has no list from the issuer of the trusted CA {name:?}, so that CA's revocation is not checked"
         )
     });
     let expired = list_alarm(port, tls, now_seconds()).map(|alarm| alarm.why);
-    unchecked.chain(expired).map(|why| format!("{port}: {why}")).collect()
+    let useless = tls.refuses_all_certificates().then(|| {
+        "every client certificate is refused, because each CA in trustCertsFile has expired or lacks the purpose \
+         clientAuth; reissue the CA"
+            .to_owned()
+    });
+    unchecked.chain(expired).chain(useless).map(|why| format!("{port}: {why}")).collect()
 }
 
 fn save_authorities(port: &str, certificates: &dyn PortCertificates) {
