@@ -4,6 +4,7 @@
 mod access;
 mod accounting;
 mod archives;
+mod awaited_import;
 mod bridge;
 mod catalog;
 mod certificates;
@@ -36,6 +37,7 @@ mod survivors;
 mod tenants;
 mod tokens;
 mod undone;
+mod unfinished_files;
 mod upgrade;
 mod wills;
 

@@ -73,7 +73,7 @@ impl Step {
 
     /// Returns whether the nodes need listeners with their own users and rules.
     pub(super) fn needs_listeners(&self) -> bool {
-        self.get("by") == "listener" || self.needs_authorities()
+        matches!(self.get("by"), "listener" | "rewritten-file") || self.needs_authorities()
     }
 
     /// Returns whether the nodes need a listener that trusts several CAs.
@@ -113,7 +113,7 @@ pub(super) static CLUSTER: Kind = Kind {
     name: "cluster",
     options: &[
         ("nodes", &["3", "4", "5"]),
-        ("start", &["together", "staggered", "single-first", "single-last"]),
+        ("start", &["together", "staggered", "single-first", "single-last", "import"]),
         ("balancers", &["default", "bifromq"]),
         ("stream", &["created", "declared", "oversized"]),
         ("quotas", &["no", "yes"]),
@@ -145,7 +145,7 @@ pub(super) static KINDS: &[Kind] = &[
         "add-nodes",
         Maintenance,
         maintenance::add_nodes,
-        &[("count", &["1", "2"]), ("wait", &["0", "12"]), ("data", &["none", "own"])],
+        &[("count", &["1", "2"]), ("wait", &["0", "12"]), ("data", &["none", "own", "rules"])],
     ),
     action(
         "remove-nodes",
@@ -271,7 +271,7 @@ pub(super) static KINDS: &[Kind] = &[
         "deny-subscription",
         Access,
         revocations::deny_subscription,
-        &[("by", &["rules", "service", "rules-after-crash", "rules-before-restore"])],
+        &[("by", &["rules", "service", "rules-after-crash", "rules-before-restore", "rewritten-file"])],
     ),
     action(
         "deny-will",

@@ -16,7 +16,7 @@ use std::{fs, io};
 
 const RULES: &str = "rules: [{deny: publish, topics: last/removed}, {allow: all, topics: ['#', '$stream/#']}]";
 /// Listeners with their own users and rules, and their ports.
-const LISTENERS: [(&str, u16); 2] = [("apps", 1884), ("mobile", 1885)];
+pub(super) const LISTENERS: [(&str, u16); 2] = [("apps", 1884), ("mobile", 1885)];
 /// Users with a will each. The first one loses its access.
 pub(super) const USERS: [&str; 2] = ["removed", "kept"];
 /// Delay in seconds of a will that is published only because its session ends.
@@ -78,7 +78,7 @@ fn deny_in_tenant(site: &mut Site<'_>) -> io::Result<()> {
     site.insist(&["tenant", "delete", &tenant, "--yes"])
 }
 
-fn write_files(directory: &Path, listener: &str, users: &[&str], rules: &str) -> io::Result<()> {
+pub(super) fn write_files(directory: &Path, listener: &str, users: &[&str], rules: &str) -> io::Result<()> {
     let hash = hash_password(PASSWORD.as_bytes(), HashCost::minimal()).map_err(io::Error::other)?;
     let users: Vec<_> = users.iter().map(|user| format!("{user}:{hash}\n")).collect();
     [("txt", users.concat().as_str()), ("yml", rules)].into_iter().try_for_each(|(extension, text)| {

@@ -17,7 +17,7 @@ pub(super) fn wait(site: &mut Site<'_>) -> io::Result<()> {
 
 pub(super) fn add_nodes(site: &mut Site<'_>) -> io::Result<()> {
     let mut count = site.step.number("count").min(NODES.1.saturating_sub(site.members.len()));
-    if count > 0 && site.step.is("data", "own") {
+    if count > 0 && !site.step.is("data", "none") {
         super::merge::add_cluster(site)?;
         count -= 1;
     }

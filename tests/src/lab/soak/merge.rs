@@ -1,13 +1,14 @@
-//! Merges a second cluster into that of the run. It has one node, with sessions in a single range.
+//! Merges a second cluster into that of the run. It has one node, with sessions in a single range or with only ACL
+//! rules.
 
-use super::site::Site;
+use super::site::{Site, TIMEOUT};
 use crate::Client;
 use crate::lab::cluster::Range;
 use crate::lab::findings::Breach;
 use crate::wire::{Connect, Level};
-use std::io;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
+use std::{fs, io};
 
 /// Enough sessions to have one in most ranges.
 const SESSIONS: usize = 8;
@@ -15,13 +16,20 @@ const SESSIONS: usize = 8;
 const UNDECIDED: Duration = Duration::from_secs(8);
 
 /// Starts a node as a cluster of its own, lets the two clusters meet, and merges them as the manual says. The node
-/// becomes a member, and neither cluster may lose a session.
+/// becomes a member. Neither cluster may lose a session, and ACL rules must hold until the operator has chosen.
 pub(super) fn add_cluster(site: &mut Site<'_>) -> io::Result<()> {
     let (Some(node), topic) = (site.unused_hosts().first().copied(), site.fresh_name()) else { return Ok(()) };
+    let (mqtt, has_rules) = (site.cluster.mqtt(node), site.step.is("data", "rules"));
     site.without_fault(|site| {
         start_apart(site, node)?;
-        let (mqtt, topic) = (site.cluster.mqtt(node), topic.clone());
-        site.retry(move |_, _| fill(mqtt, &topic))?;
+        if has_rules {
+            let file = site.cluster.directory().join("second.yml");
+            fs::write(&file, "rules: [{deny: all, topics: '#'}]")?;
+            site.insist_at(node, &["acl", "set", &file.to_string_lossy()])?;
+        } else {
+            let topic = topic.clone();
+            site.retry(move |_, _| fill(mqtt, &topic))?;
+        }
         site.note("  the two clusters meet");
         // Either cluster may refuse writes until the operator has chosen.
         site.load.fault();
@@ -35,6 +43,10 @@ pub(super) fn add_cluster(site: &mut Site<'_>) -> io::Result<()> {
         if let Some(Range { id, .. }) = site.cluster.ranges(node).unwrap_or_default().into_iter().find(Range::is_part) {
             site.load.report(Breach::Lost, format!("a node with a single range has range {id} of another cluster"));
         }
+        let subscribe = move || Client::connect(mqtt, &Connect::clean(Level::V5, ""))?.subscribe("secret", 0);
+        if has_rules && matches!(site.beside_clients(TIMEOUT, subscribe)?, Ok(0)) {
+            site.load.report(Breach::Access, "a merge has ended ACL rules without an operator".to_owned());
+        }
     }
     site.insist_at(node, &["archive", "create", "--yes"])?;
     site.load.fault();
@@ -42,6 +54,9 @@ pub(super) fn add_cluster(site: &mut Site<'_>) -> io::Result<()> {
     site.until_ready()?;
     site.until_healthy()?;
     site.load.direct_to(&site.members);
+    if has_rules {
+        return Ok(());
+    }
     site.insist_at(node, &["archive", "import"])?;
     for id in ids(&topic) {
         let client = id.clone();

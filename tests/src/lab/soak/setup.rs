@@ -6,7 +6,7 @@ use super::service::Service;
 use super::site::{FIRST_REGION, TIMEOUT};
 use super::steps::Step;
 use super::survivors::SLOW_ACCEPTS;
-use super::{certificates, denied_wills, names, streams};
+use super::{awaited_import, certificates, denied_wills, names, streams};
 use crate::lab::cluster::{Cluster, ClusterSetup};
 use crate::lab::net::Net;
 use crate::random::Random;
@@ -45,12 +45,11 @@ pub(super) fn start<'n>(
     if line.is("link", "slow") {
         net.delay(Duration::from_millis(10), Duration::from_millis(3));
     }
+    let awaits_import = line.is("start", "import") && plan.older_release().is_none();
+    let mut common = common_arguments(plan, directory);
+    common.extend(awaits_import.then(|| awaited_import::ARGUMENT.to_owned()));
     let launch = |cluster: &mut Cluster<'_>, node: usize| {
-        cluster.change_arguments(arguments(
-            &common_arguments(plan, directory),
-            &format!("node{}", node + 1),
-            FIRST_REGION,
-        ));
+        cluster.change_arguments(arguments(&common, &format!("node{}", node + 1), FIRST_REGION));
         cluster.launch(node)
     };
     let (mut model, mut order) = (None, (0..nodes).collect::<Vec<_>>());
@@ -82,6 +81,9 @@ pub(super) fn start<'n>(
             _ => 0,
         }));
         launch(&mut cluster, node)?;
+    }
+    if awaits_import {
+        awaited_import::play(&mut cluster, |cluster| launch(cluster, 0))?;
     }
     cluster.wait_whole(TIMEOUT)?;
     let model = model.map_or_else(|| Model::create(&cluster), Ok)?;
