@@ -289,6 +289,18 @@ fn an_inbox_is_bounded_in_bytes_too() -> io::Result<()> {
 }
 
 #[test]
+fn a_tenant_can_store_much_larger_messages_than_the_others_may_send() -> io::Result<()> {
+    let top = "tenantSettings: {MaxUserPayloadBytes: 1000}\ntenants: {default: {MaxUserPayloadBytes: 4000000}}\n";
+    let node = Node::start(NodeSetup { top: top.to_owned(), ..NodeSetup::default() })?;
+    let (mut camera, image) =
+        (Client::connect(node.mqtt(), &Connect::clean(Level::V5, "camera"))?, "x".repeat(3 << 20));
+    assert!(camera.publish("image", &image, 1, true)? < 0x80);
+    camera.subscribe("image", 1)?;
+    assert_eq!(camera.message()?.payload.len(), image.len());
+    Ok(())
+}
+
+#[test]
 fn filters_are_limited_for_each_session_and_each_packet() -> io::Result<()> {
     let node = node(&["MaxTopicFiltersPerInbox=3", "MaxTopicFiltersPerSub=5"])?;
     for level in BOTH {

@@ -17,12 +17,15 @@ use hermod_data_path::delivery::tasks::StoreQueues;
 use hermod_data_path::sessions::{self, SESSIONS};
 use inbox_store::{Division, InboxConfig, InboxStore};
 use metadata_store::{Feed, MetadataCoproc};
-use node_config::NodeConfig;
+use node_config::{NodeConfig, PACKET_BETWEEN_NODES};
 use retain_store::{RetainConfig, RetainCoproc, RetainStore};
 use std::sync::Arc;
 use std::time::Duration;
 use telemetry::Metrics;
 use tokio_util::sync::CancellationToken;
+
+/// Upper bound for the size of an MQTT packet.
+const PACKET_MAX: u32 = 256 << 20;
 
 /// Stores of a node, and the queues through which the stores notify the node, for example of a will that has to be
 /// published.
@@ -50,7 +53,8 @@ impl Stores {
     async fn open_host(config: &NodeConfig, network: &Network, metrics: &Arc<Metrics>) -> Result<Self, OpenError> {
         let (me, clock) = (network.mesh.me(), Arc::clone(&network.clock) as Arc<dyn Clock>);
         let observer = Arc::new(CommitTimes(Arc::clone(metrics)));
-        let host = Host::open_with_mesh(kv_config(config), Arc::clone(&network.mesh), Arc::clone(&clock), observer)?;
+        let kv = kv_config(config, network.cluster.is_some());
+        let host = Host::open_with_mesh(kv, Arc::clone(&network.mesh), Arc::clone(&clock), observer)?;
         let host = Arc::new(host);
         let ranges: Vec<_> = STORES.iter().map(|store| (*store, host.client(RangeSpec::whole(store)))).collect();
         let client = |store: usize| Arc::new(ranges[store].1.clone()) as Arc<dyn RangeClient>;
@@ -120,14 +124,15 @@ fn retained_cache_bytes(config: &NodeConfig) -> usize {
     usize::try_from(limits::engine_bytes_max(config.state_store.engine_memory_bytes) / 4).unwrap_or(usize::MAX)
 }
 
-fn kv_config(config: &NodeConfig) -> KvConfig {
-    // One command must have room for the largest message and the list of its receivers, and the queue for several
-    // commands.
-    let command_bytes = config.tenant.max_packet_size() as usize + (2 << 20);
+fn kv_config(config: &NodeConfig, is_in_cluster: bool) -> KvConfig {
+    // A command has a message and the list of its receivers.
+    let command_with = |message_bytes: u32| message_bytes as usize + (2 << 20);
+    // A tenant, a backup or an import can have larger messages than `tenantSettings` allows.
+    let largest = if is_in_cluster { PACKET_BETWEEN_NODES } else { PACKET_MAX };
     let engine_bytes = limits::engine_bytes_max(config.state_store.engine_memory_bytes);
     KvConfig {
-        command_bytes,
-        queue_bytes: (8 << 20).max(4 * command_bytes),
+        command_bytes: command_with(largest),
+        queue_bytes: (8 << 20).max(4 * command_with(config.tenant.max_packet_size())),
         data_dir: config.data_dir.clone(),
         refuse_percent: u8::try_from(config.state_store.disk_refuse_percent).unwrap_or(100),
         durability: config.state_store.durability,
