@@ -81,6 +81,11 @@ pub(super) fn convert(settings: &[Setting], port: Option<u16>, machine: &Machine
     let sections = Sections::of(settings)?;
     let mut imported = Imported { database: database(&sections.broker), ..Imported::default() };
     broker(&sections.broker, &mut imported.file)?;
+    if sections.broker.find("max_queued_bytes").is_some_and(|limit| limit.peek() != "0") {
+        let note = "SessionInboxBytes also counts topics and properties, unlike max_queued_bytes; raise it if your \
+                    payloads are small";
+        imported.notes.push(note.to_owned());
+    }
     let local_url = listeners::import(&sections, port, machine, &mut imported)?;
     if imported.has_rules && !machine.has_bridges_in_node && !sections.bridges.is_empty() {
         let note = "the bridges run in the node, where they are exempt from the ACL as in Mosquitto; `hermod bridge` \
@@ -137,12 +142,12 @@ fn broker(settings: &Section<'_>, file: &mut NodeFile) -> Result<(), String> {
     let expiry = settings.find("persistent_client_expiration").map(|setting| {
         seconds(setting.take()).ok_or_else(|| setting.refusal("the time must be a number with s, h, d, w, m or y"))
     });
-    // Mosquitto's queue limit doesn't count the in-flight messages, of which it allows 20 by default.
+    // By default, Mosquitto queues 1,000 messages of any size, in addition to 20 in-flight ones.
     let in_flight = limit("max_inflight_messages", 65_535);
-    let queued = limit("max_queued_messages", u32::MAX.into()).map(|queued| queued + in_flight.unwrap_or(20));
+    let queued = limit("max_queued_messages", u32::MAX.into()).unwrap_or(1000) + in_flight.unwrap_or(20);
     for (key, number) in [
         ("SendingMaximum", in_flight),
-        ("SessionInboxSize", queued.map(|queued| queued.min(u32::MAX.into()))),
+        ("SessionInboxSize", Some(queued.min(u32::MAX.into()))),
         ("SessionInboxBytes", limit("max_queued_bytes", u64::MAX / 2).or(Some(u64::MAX / 2))),
         ("MaxUserPayloadBytes", limit("max_packet_size", PACKET_MAX).into_iter().chain(of_payload).min()),
         ("MaxKeepAliveSeconds", settings.take_number("max_keepalive")),

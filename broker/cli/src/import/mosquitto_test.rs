@@ -68,12 +68,13 @@ fn listeners_files_and_limits_have_their_counterparts() {
 #[test]
 fn a_queue_holds_as_much_as_in_mosquitto() {
     for (limits, wanted) in [
-        ("", "tenantSettings:\n  SessionInboxBytes: 9223372036854775807\n"),
+        ("", "SessionInboxSize: 1020\n  SessionInboxBytes: 9223372036854775807\n"),
         ("max_queued_messages 10\nmax_queued_bytes 5000", "SessionInboxSize: 30\n  SessionInboxBytes: 5000\n"),
         ("max_queued_messages 100\nmax_inflight_messages 0", "SessionInboxSize: 65635\n"),
     ] {
-        let (file, _) = import(&format!("listener 1883\nallow_anonymous true\n{limits}\n"), None).unwrap();
+        let (file, notes) = import(&format!("listener 1883\nallow_anonymous true\n{limits}\n"), None).unwrap();
         assert!(file.contains(wanted), "{file}");
+        assert_eq!(notes.concat().contains("also counts topics"), limits.contains("max_queued_bytes"), "{notes:?}");
     }
 }
 
@@ -205,6 +206,7 @@ fn each_listener_keeps_its_own_files() {
     let (file, notes) = import(conf, None).unwrap();
     assert!(matches!(&notes[..], [only] if only.contains("mosquitto_ctrl dynsec")), "{notes:?}");
     let wanted = "tenantSettings:
+  SessionInboxSize: 1020
   SessionInboxBytes: 9223372036854775807
   MaxSessionExpirySeconds: 4294967295
 mqttServiceConfig:
