@@ -35,7 +35,9 @@ mod status;
 mod successors;
 
 pub(crate) use access_files::{compare_rules, publish as publish_access_files};
-pub(crate) use alarms::{TAKES_NO_CLIENTS, report as report_alarms, shared as shared_alarms, takes_no_clients};
+pub(crate) use alarms::{
+    TAKES_NO_CLIENTS, is_reported, report as report_alarms, shared as shared_alarms, takes_no_clients,
+};
 pub(crate) use balancer_changes::BalancerChange;
 pub(crate) use balancer_settings::BalancerChangeError;
 pub(crate) use certificates::NodeCertificates;

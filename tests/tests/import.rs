@@ -180,19 +180,26 @@ fn clients_and_bridges_wait_for_an_awaited_import_only_once() -> io::Result<()> 
 fn an_import_at_a_node_that_does_not_wait_unblocks_the_others_and_so_does_a_restore() -> io::Result<()> {
     let (net, scratch) = (Net::loopback(2), TempDir::new()?);
     let mut cluster = Cluster::prepare(&net, ClusterSetup::of(2)?, scratch.path())?;
-    cluster.launch(0)?;
-    cluster.change_arguments(vec![AWAIT.to_owned()]);
-    cluster.launch(1)?;
-    let until_said =
-        |command: &[&str], wanted: &str| wait_until(wanted, LIMIT, || Ok(cluster.run(0, command)?.1.contains(wanted)));
-    until_said(&["status"], "until a database is imported")?;
+    cluster.launch_all(LIMIT)?;
     let part = json!({"source": "0123456789abcdef", "isLast": true}).to_string();
-    wait_until("the import is complete", LIMIT, || {
-        Ok(cluster.ask(0, "POST /api/v1/import", &part)?.1.contains(r#""isUnfinished":false"#))
+    let import = |cluster: &Cluster<'_>| {
+        wait_until("the import is complete", LIMIT, || {
+            Ok(cluster.ask(0, "POST /api/v1/import", &part)?.1.contains(r#""isUnfinished":false"#))
+        })
+    };
+    // A rehearsal doesn't count.
+    import(&cluster)?;
+    cluster.change_arguments(vec![AWAIT.to_owned()]);
+    cluster.kill(1).and_then(|()| cluster.launch(1))?;
+    wait_until("the status shows the wait", LIMIT, || {
+        Ok(cluster.run(0, &["status"])?.1.contains("until a database is imported"))
     })?;
+    let file = scratch.path().join("backup").display().to_string();
+    let (_, said) = cluster.run(0, &["backup", "create", &file])?;
+    assert!(said.contains("waits for an import"), "{said}");
+    import(&cluster)?;
     wait_until("the other node is ready", LIMIT, || Ok(cluster.unready(1).is_none()))?;
 
-    let file = scratch.path().join("backup").display().to_string();
     wait_until("a backup succeeds", LIMIT, || Ok(cluster.run(0, &["backup", "create", &file])?.0 == Some(0)))?;
     let directory = TempDir::new()?;
     let setup = ClusterSetup { arguments: vec![AWAIT.to_owned()], ..ClusterSetup::of(1)? };
@@ -208,7 +215,7 @@ fn an_import_at_a_node_that_does_not_wait_unblocks_the_others_and_so_does_a_rest
 fn a_queued_message_is_imported_even_if_clients_may_not_send_such_a_large_one() -> io::Result<()> {
     let top = "tenantSettings: {MaxUserPayloadBytes: 200}\n".to_owned();
     let (node, payload, mut packet) =
-        (Node::start(NodeSetup { top, ..NodeSetup::default() })?, [b'x'; 300], Vec::new());
+        (Node::start(NodeSetup { top, ..NodeSetup::default() })?, vec![b'x'; 3 << 20], Vec::new());
     let publish = wire::Publish { topic: b"image", payload: &payload, qos: 1, packet_id: 1, retain: false, dup: false };
     wire::publish(&mut packet, Level::V5, &publish);
     let (state, message) = (json!({"expirySeconds": 600, "nextNumber": 2}), Base64::encode_string(&packet));

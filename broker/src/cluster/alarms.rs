@@ -36,6 +36,12 @@ pub(super) fn alarms_of(node: NodeId, facts: &Facts) -> Vec<Alarm> {
     })
 }
 
+/// Returns whether another live node has reported a condition by gossip.
+pub(crate) fn is_reported(condition: Condition, cluster: &Cluster) -> bool {
+    let (members, facts) = (cluster.members().borrow().clone(), cluster.facts().borrow().clone());
+    members.live_peers().flat_map(|peer| alarms_of(peer.run.node, &facts)).any(|it| it.condition() == condition)
+}
+
 /// Returns the alarms of this node that the other nodes can't detect: the first one for each subject.
 pub(crate) fn shared(alarms: Vec<Alarm>) -> Vec<Alarm> {
     let mut shared: Vec<Alarm> = Vec::new();

@@ -159,7 +159,7 @@ impl Backups {
         if self.node.conditions.has(Condition::Restoring) {
             return Err(AskError::conflict("a backup would be incomplete, because this cluster waits for a restore"));
         }
-        if self.node.conditions.has(Condition::AwaitingImport) {
+        if self.awaits_import() {
             return Err(AskError::conflict("a backup would be incomplete, because this cluster waits for an import"));
         }
         let turn = Arc::clone(&self.turn).try_lock_owned();

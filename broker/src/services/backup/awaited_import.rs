@@ -2,24 +2,34 @@
 
 use super::Backups;
 use super::restore::RESTORED;
-use crate::cluster::AgreeError;
+use crate::cluster::{AgreeError, SharedSettings, is_reported};
 use crate::services::errors::not_agreed;
 use management::{AskError, Condition};
 use serde_json::json;
 use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
+use tracing::warn;
 
-/// Name of the shared setting that an import leaves when it is complete.
+/// Name of the shared setting that an awaited import leaves when it is complete.
 const IMPORTED: &str = "imported";
+
+/// Returns whether the wait is over. A cluster that waits makes no backup, so a restored one has the imported data.
+fn has_data(notes: &SharedSettings) -> bool {
+    [IMPORTED, RESTORED].into_iter().any(|name| !notes.get(name).value.is_null())
+}
 
 impl Backups {
     /// With `awaits`, blocks this node from now on. Returns the task that unblocks it, which runs until `stop`.
     pub(crate) fn guard_import(&self, awaits: bool, stop: CancellationToken) -> impl Future<Output = ()> + use<> {
         let (node, notes) = (Arc::clone(&self.node), Arc::clone(&self.notes));
         let mut changes = notes.entries();
-        // A cluster that waits makes no backup, so a restored one has the imported data.
-        let is_empty = move || [IMPORTED, RESTORED].into_iter().all(|name| notes.get(name).value.is_null());
-        let update = move || node.conditions.set(Condition::AwaitingImport, awaits && is_empty());
+        if awaits && has_data(&notes) {
+            warn!(
+                "stateStoreConfig.awaitImport has no effect, because this cluster has already completed an import or a \
+                 restore; remove the setting, and block the MQTT ports if you import another database"
+            );
+        }
+        let update = move || node.conditions.set(Condition::AwaitingImport, awaits && !has_data(&notes));
         // The listeners may open before the task runs.
         update();
         async move {
@@ -29,9 +39,16 @@ impl Backups {
         }
     }
 
-    /// Unblocks all nodes, because an import is complete. Others may wait even if this one doesn't.
+    /// Returns whether this node or another one waits for an import.
+    pub(super) fn awaits_import(&self) -> bool {
+        let mut clusters = self.membership.iter().map(|membership| &membership.cluster);
+        let others_wait = clusters.any(|cluster| is_reported(Condition::AwaitingImport, cluster));
+        !has_data(&self.notes) && (others_wait || self.node.conditions.has(Condition::AwaitingImport))
+    }
+
+    /// Unblocks all nodes, because an import is complete. One that no node awaits, such as a rehearsal, doesn't count.
     pub(crate) async fn end_import(&self) -> Result<(), AskError> {
-        if self.notes.get(IMPORTED).value.is_null() {
+        if self.awaits_import() {
             match self.notes.set(IMPORTED, json!(true)).await {
                 // A silent node learns of it later, and another import has set the same value.
                 Ok(()) | Err(AgreeError::Unconfirmed(_) | AgreeError::Conflict) => {}
