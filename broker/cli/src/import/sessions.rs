@@ -15,6 +15,8 @@ use std::time::{Duration, Instant};
 
 /// Size at which a request is sent. A single message may be larger.
 const PART_BYTES: usize = 256 << 10;
+/// Size of the largest packet that fits into a request of 64 MiB, in base64 and after other data.
+const PACKET_BYTES: usize = 47 << 20;
 /// Number of messages, subscriptions and sessions at which a request is sent.
 const PART_ITEMS: usize = 2000;
 /// Time between two lines about the progress.
@@ -160,13 +162,9 @@ impl<'a> Sender<'a> {
         }
         let expiry = (stored.expires_at > 0).then(|| u32::try_from(left).unwrap_or(u32::MAX));
         let packet = publish_packet(stored, qos, retain, packet_id, identifier, expiry);
-        match check(&packet, Role::Client).filter(|()| !has_discouraged_characters(&stored.topic)) {
-            Some(()) => Some(Base64::encode_string(&packet)),
-            None => {
-                output::warn(format_args!("left out an invalid message with the topic {:?}", stored.topic));
-                None
-            }
-        }
+        let Some(what) = flaw(&packet, &stored.topic) else { return Some(Base64::encode_string(&packet)) };
+        output::warn(format_args!("left out {what} with the topic {:?}", stored.topic));
+        None
     }
 
     /// Adds data of `bytes` to the next request, and sends the request if it is large enough.
@@ -273,6 +271,14 @@ fn check_deletions(known: &mut Option<Vec<String>>, latest: Option<Vec<String>>)
     }
     *known = Some(latest);
     Ok(())
+}
+
+/// Describes a PUBLISH packet that would make the node refuse its whole request.
+fn flaw(packet: &[u8], topic: &str) -> Option<&'static str> {
+    if packet.len() > PACKET_BYTES {
+        return Some("a message of more than 47 MiB");
+    }
+    (check(packet, Role::Client).is_none() || has_discouraged_characters(topic)).then_some("an invalid message")
 }
 
 /// Returns the session at the end of a part, to which more is added. Adds it if the part has just begun.
@@ -397,6 +403,16 @@ mod tests {
         assert!(goes_on(&[None, Some(&["a", "b"]), Some(&["a", "b"]), Some(&["a"])]));
         assert!(!goes_on(&[Some(&[]), None, Some(&["a"])]));
         assert!(!goes_on(&[Some(&["a"]), Some(&["b"])]));
+    }
+
+    #[test]
+    fn a_message_that_fits_into_no_request_is_left_out() {
+        let flaw_of = |bytes| {
+            let (topic, payload) = ("firmware".to_owned(), vec![0; bytes]);
+            let stored = Stored { topic, payload, qos: 1, retain: true, properties: Vec::new(), expires_at: 0 };
+            flaw(&publish_packet(&stored, 1, true, 1, 0, None), &stored.topic)
+        };
+        assert_eq!([46 << 20, 48 << 20].map(flaw_of), [None, Some("a message of more than 47 MiB")]);
     }
 
     #[test]
