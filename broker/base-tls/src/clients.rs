@@ -34,7 +34,7 @@ pub struct DamagedAuthority(usize);
 
 /// Reason for refusing a certificate that a trusted CA has signed.
 #[derive(thiserror::Error)]
-#[error("a CA in its chain has expired, or its purposes, name constraints or path length exclude this certificate")]
+#[error("an issuer in its chain has expired, is no CA, or its purposes, name constraints or path length exclude it")]
 struct BeyondLimits;
 
 /// rustls shows this form in its errors.

@@ -42,9 +42,12 @@ impl Limits {
             && self.allow_through(anchor, chain, now)
     }
 
-    /// Returns whether the purposes and dates of any trusted certificate allow clients.
+    /// Returns whether the limits of any trusted certificate allow clients. One that is no CA may be a device's own,
+    /// unless it has issued another.
     pub(crate) fn allow_any(&self, now: UnixTime) -> bool {
-        (0..self.0.len()).any(|index| self.allow_through(index, &[], now))
+        let is_issuer = |index| self.0.iter().any(|it| it.issuers.contains(&index));
+        let mut anchors = (0..self.0.len()).filter(|index| self.is_authority(*index, now) || !is_issuer(*index));
+        anchors.any(|index| self.allow_through(index, &[], now))
     }
 
     fn is_authority(&self, index: usize, now: UnixTime) -> bool {

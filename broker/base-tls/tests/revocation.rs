@@ -146,7 +146,10 @@ fn the_trusted_issuer_of_a_trusted_ca_must_be_a_ca() {
     let accepted = |kind| {
         let root = Party::new("root", 1, kind, None);
         let factory = Party::new("factory", 2, Kind::Authority, Some(&root));
-        accepts(&verifier(&[&root, &factory], &[]), &Party::new("device", 3, Kind::Client, Some(&factory)), &[])
+        let both = verifier(&[&root, &factory], &[]);
+        let is_accepted = accepts(&both, &Party::new("device", 3, Kind::Client, Some(&factory)), &[]);
+        assert_eq!(both.refuses_all(UnixTime::now()), !is_accepted);
+        is_accepted
     };
     assert_eq!([Kind::Authority, Kind::Client].map(accepted), [true, false]);
 }

@@ -152,8 +152,8 @@ pub fn trust_warnings(port: &str, tls: &Tls) -> Vec<String> {
     });
     let expired = list_alarm(port, tls, now_seconds()).map(|alarm| alarm.why);
     let useless = tls.refuses_all_certificates().then(|| {
-        "every client certificate is refused, because each CA in trustCertsFile has expired or lacks the purpose \
-         clientAuth; reissue the CA"
+        "every client certificate is refused, because each chain in trustCertsFile has a certificate that has expired, \
+         is no CA, or lacks the purpose clientAuth; reissue it"
             .to_owned()
     });
     unchecked.chain(expired).chain(useless).map(|why| format!("{port}: {why}")).collect()
