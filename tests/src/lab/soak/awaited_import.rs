@@ -48,12 +48,16 @@ pub(super) fn play(cluster: &mut Cluster<'_>, restart: impl Fn(&mut Cluster<'_>)
     let queued = "x".repeat(QUEUED_BYTES);
     let wanted: Vec<_> = [queued.as_str()].into_iter().chain(WAITING.map(|(payload, _)| payload)).collect();
     for id in PARTS.into_iter().flatten().map(id) {
+        let (mut device, mut missing) = (None, wanted.clone());
         wait_until(&format!("the imported session {id} has its queue and the bridge's messages"), TIMEOUT, || {
-            let messages = login(cluster.mqtt(0), NAME, Connect::persistent(Level::V5, &id)).and_then(|mut device| {
-                device.leave_messages_queued();
-                device.messages(wanted.len())
-            });
-            Ok(wanted.iter().all(|payload| messages.iter().flatten().any(|(_, got)| got == payload)))
+            match device.as_mut().map(Client::drain) {
+                Some(Ok(messages)) => missing.retain(|payload| messages.iter().all(|got| got.payload != *payload)),
+                _ => {
+                    device = login(cluster.mqtt(0), NAME, Connect::persistent(Level::V5, &id)).ok();
+                    device.iter_mut().for_each(Client::leave_messages_queued);
+                }
+            }
+            Ok(missing.is_empty())
         })?;
     }
     insist(cluster, &["bridges", "remove", NAME])?;
