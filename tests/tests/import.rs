@@ -178,9 +178,8 @@ fn clients_and_bridges_wait_for_an_awaited_import_only_once() -> io::Result<()> 
 
 #[test]
 fn an_import_at_a_node_that_does_not_wait_unblocks_the_others_and_so_does_a_restore() -> io::Result<()> {
-    let (net, scratch) = (Net::loopback(2), TempDir::new()?);
-    let mut cluster = Cluster::prepare(&net, ClusterSetup::of(2)?, scratch.path())?;
-    cluster.launch_all(LIMIT)?;
+    let (net, scratch) = (Net::loopback(3), TempDir::new()?);
+    let mut cluster = Cluster::start(&net, ClusterSetup::of(3)?, scratch.path(), LIMIT)?;
     let part = json!({"source": "0123456789abcdef", "isLast": true}).to_string();
     let import = |cluster: &Cluster<'_>| {
         wait_until("the import is complete", LIMIT, || {

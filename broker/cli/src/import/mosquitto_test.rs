@@ -72,8 +72,9 @@ fn a_queue_holds_as_much_as_in_mosquitto() {
         ("max_queued_messages 10\nmax_queued_bytes 5000", "SessionInboxSize: 30\n  SessionInboxBytes: 5000\n"),
         ("max_queued_messages 100\nmax_inflight_messages 0", "SessionInboxSize: 65635\n"),
     ] {
-        let (file, notes) = import(&format!("listener 1883\nallow_anonymous true\n{limits}\n"), None).unwrap();
-        assert!(file.contains(wanted), "{file}");
+        let conf = format!("listener 1883\nallow_anonymous true\n{limits}\n");
+        let Imported { file, notes, .. } = converted(&conf, None).unwrap().0;
+        assert!(file.to_string().contains(wanted), "{file}");
         assert_eq!(notes.concat().contains("also counts topics"), limits.contains("max_queued_bytes"), "{notes:?}");
     }
 }
