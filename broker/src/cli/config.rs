@@ -168,7 +168,7 @@ fn lenient_defaults(config: &NodeConfig) -> Vec<String> {
     warnings
 }
 
-/// Loads the TLS files of a port, and warns about gaps in its revocation checks.
+/// Loads the TLS files of a port, and warns about flaws in its checks of client certificates.
 fn check_tls(port: &str, ssl: &SslConfig) -> Result<(), TlsError> {
     trust_warnings(port, &*Tls::load(tls_files(ssl))?).into_iter().for_each(output::warn);
     Ok(())
