@@ -176,6 +176,8 @@ mqttServiceConfig:
     # A client's buffer may grow until it is as large as the space that is still free, so a single slow client can use
     # half of the total. Its QoS 0 messages are then dropped, and counted with the cause slow_receiver in
     # hermod_messages_dropped_total.
+    # The queues of clean sessions are in memory too, and share a second budget of this size in the same way. A queue
+    # that reaches its share is full (see SessionInboxFull).
     maxOutBoundBufferBytes: 0
     # Number of threads that serve connections. 0: half the CPU cores, which leaves the other half for the replicated
     # stores. (0 to 1024)

@@ -112,6 +112,56 @@ fn who_does_not_acknowledge_gets_a_window_and_a_queue_and_no_more() -> io::Resul
 }
 
 #[test]
+fn queues_of_clean_sessions_share_the_memory_of_the_node() -> io::Result<()> {
+    const MEMORY: u64 = 16 << 20;
+    let memory = format!("mqttServiceConfig.server.maxOutBoundBufferBytes={MEMORY}");
+    let unlimited = format!("SessionInboxBytes={}", u64::MAX);
+    let node = node(&["SendingMaximum=1", "mqttServiceConfig.server.workerThreads=1", &memory, &unlimited])?;
+    let mut publisher = Client::connect(node.mqtt(), &Connect::clean(Level::V5, "publisher"))?;
+    let stalled = |name: String, topic: &str| -> io::Result<Client> {
+        let mut client = Client::connect(node.mqtt(), &Connect::clean(Level::V5, &name))?;
+        client.subscribe(topic, 1)?;
+        client.be_silent();
+        Ok(client)
+    };
+    let filler = "x".repeat(100_000);
+    // Reads the numbers of the messages up to `last`.
+    let read = |client: &mut Client, last: u32| -> io::Result<Vec<u32>> {
+        let mut numbers = Vec::new();
+        while numbers.last() != Some(&last) {
+            let (message, mut ack) = (client.message()?, Vec::new());
+            wire::ack(&mut ack, AckKind::PubAck, message.packet_id);
+            client.send(&ack)?;
+            numbers.push(message.payload.split(' ').next().unwrap().parse().unwrap());
+        }
+        Ok(numbers)
+    };
+
+    // These queues add up to 50 MB, but share their messages.
+    let mut all = (0..10).map(|number| stalled(format!("all-{number}"), "all")).collect::<io::Result<Vec<_>>>()?;
+    for number in 0..50 {
+        publisher.publish("all", &format!("{number} {filler}"), 1, false)?;
+    }
+    for client in &mut all {
+        assert!(read(client, 49)?.into_iter().eq(0..50));
+    }
+
+    let mut own =
+        (0..4).map(|it| stalled(format!("own-{it}"), &format!("own/{it}"))).collect::<io::Result<Vec<_>>>()?;
+    for number in 0..200 {
+        for topic in 0..own.len() {
+            publisher.publish(&format!("own/{topic}"), &format!("{number} {filler}"), 1, false)?;
+        }
+    }
+    let mut kept = 0;
+    for client in &mut own {
+        kept += read(client, 199)?.len() as u64;
+    }
+    assert!((MEMORY / 2..MEMORY).contains(&(kept * 100_000)), "the node has kept {kept} messages");
+    wait_until("the drops are counted", LIMIT, || Ok(dropped(&node, "queue_full")? == (800 - kept) as f64))
+}
+
+#[test]
 fn a_full_inbox_does_what_its_policy_says_and_counts_it() -> io::Result<()> {
     const SIZE: u32 = 5;
     const SENT: u32 = 12;

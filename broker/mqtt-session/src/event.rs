@@ -31,6 +31,13 @@ pub enum Event {
     /// A message for the client arrived that is not queued in a stored session. Its QoS is 0, or the client's session
     /// is not stored.
     Deliver(Delivery),
+    /// Like [`Event::Deliver`], with a further limit for the queue.
+    DeliverWithin {
+        /// Message for the client.
+        delivery: Delivery,
+        /// Maximum of [`crate::Session::queue_memory`]. Beyond it, the queue is full.
+        memory: usize,
+    },
     /// New messages were queued in the client's stored session. The session can read them with
     /// [`crate::Action::Fetch`].
     Queued,

@@ -27,6 +27,7 @@ pub use action::{
     Action, Alias, AttachRequest, AuthRequest, CloseReason, DropReason, OpId, SubscribeEntry, Unfinished,
 };
 pub use event::{AuthOutcome, Delivery, Event, PublishOutcome, SubscribeOutcome, UnsubscribeOutcome};
+pub use outbound::queued_memory;
 pub use reason::{DISK_IS_FULL, NOBODY_GETS_IT, Restriction, Retry};
 pub use session::Session;
 pub use settings::Settings;

@@ -199,7 +199,11 @@ impl Session {
         let result = match event {
             Event::Packet(packet) => self.packet(now, wall, packet, out),
             Event::Deliver(delivery) => {
-                self.deliver(wall, delivery, out);
+                self.deliver(wall, delivery, usize::MAX, out);
+                Ok(())
+            }
+            Event::DeliverWithin { delivery, memory } => {
+                self.deliver(wall, delivery, memory, out);
                 Ok(())
             }
             Event::PublishDone(op, outcome) => self.publish_done(op, outcome, out),
@@ -566,7 +570,7 @@ impl Session {
                         out.push(Action::Leave(left));
                     }
                 } else if !self.queue.is_empty() {
-                    out.push(Action::Dropped { cause: DropReason::SessionEnded, count: self.queue.len() });
+                    out.push(Action::Dropped { cause: DropReason::SessionEnded, count: self.queue.len() as u64 });
                 }
                 out.push(Action::Detach { expiry_secs, will });
             }

@@ -1,5 +1,8 @@
-//! Memory budget for unsent output to clients, shared by all connections of a node.
+//! Memory budgets for unsent output and for the queues of clean sessions, shared by all connections of a node.
 
+use base_types::Message;
+use bytes::Bytes;
+use mqtt_session::{Delivery, queued_memory};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -7,16 +10,18 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 /// that usually collect before the next write.
 const GUARANTEED: usize = 64 * 1024;
 
-/// Number of bytes that wait to be sent to all clients of a node, and its limit.
+/// Number of bytes that wait to be sent to all clients of a node. The limit applies to unsent output and to queues
+/// separately, so that QoS 0 messages can't displace those with QoS 1 and 2.
 #[derive(Debug)]
 pub struct OutputMemory {
     used: AtomicUsize,
+    queued: AtomicUsize,
     max: usize,
 }
 
 impl OutputMemory {
     pub fn new(max: usize) -> Arc<Self> {
-        Arc::new(Self { used: AtomicUsize::new(0), max })
+        Arc::new(Self { used: AtomicUsize::new(0), queued: AtomicUsize::new(0), max })
     }
 
     /// Returns how many bytes wait to be sent to all clients.
@@ -25,27 +30,23 @@ impl OutputMemory {
     }
 }
 
-/// Part of [`OutputMemory`] that one client uses. Dropping it frees the part.
+/// Part of [`OutputMemory`] that one client or one queued message uses. Dropping it frees the part.
 #[derive(Debug)]
 pub(crate) struct OutputShare {
     all: Arc<OutputMemory>,
     own: usize,
+    queued: usize,
 }
 
 impl OutputShare {
     pub(crate) fn new(all: Arc<OutputMemory>) -> Self {
-        Self { all, own: 0 }
+        Self { all, own: 0, queued: 0 }
     }
 
     /// Sets how many bytes wait for the client. Bytes that the socket accepts at once are never counted here, so that
     /// fast clients cause no contention between threads.
     pub(crate) fn set(&mut self, bytes: usize) {
-        if bytes > self.own {
-            self.all.used.fetch_add(bytes - self.own, Ordering::Relaxed);
-        } else if bytes < self.own {
-            self.all.used.fetch_sub(self.own - bytes, Ordering::Relaxed);
-        }
-        self.own = bytes;
+        resize(&self.all.used, &mut self.own, bytes);
     }
 
     /// Returns whether a client with `bytes` of unsent output may get more: its output must not be larger than the
@@ -54,11 +55,55 @@ impl OutputShare {
     pub(crate) fn has_room(&self, bytes: usize) -> bool {
         bytes <= GUARANTEED || bytes <= self.all.max.saturating_sub(self.all.used())
     }
+
+    /// Returns the limit for a queue that would need `bytes` of memory: what is still free, as in
+    /// [`Self::has_room`]. Returns `None` for a short queue, which is neither limited nor counted.
+    pub(crate) fn queue_limit(&self, bytes: usize) -> Option<usize> {
+        let free = || self.all.max.saturating_sub(self.all.queued.load(Ordering::Relaxed));
+        (bytes > GUARANTEED).then(|| free().max(GUARANTEED))
+    }
+
+    /// Sets the length of the client's queue. Its messages are counted by [`Self::counted_copy`].
+    pub(crate) fn set_queue_length(&mut self, length: usize) {
+        let bytes = length * size_of::<Delivery>();
+        resize(&self.all.queued, &mut self.queued, bytes - bytes % GUARANTEED);
+    }
+
+    /// Copies a message for a long queue. The copy is counted once, however many queues share it, until the last one
+    /// drops it.
+    pub(crate) fn counted_copy(&self, message: &Message) -> Message {
+        let mut share = Self::new(Arc::clone(&self.all));
+        resize(&self.all.queued, &mut share.queued, queued_memory(message));
+        let copy = message.detached();
+        Message { payload: Bytes::from_owner(CountedPayload { payload: copy.payload, _share: share }), ..copy }
+    }
 }
 
 impl Drop for OutputShare {
     fn drop(&mut self) {
         self.set(0);
+        self.set_queue_length(0);
+    }
+}
+
+/// Sets a part of `total` to `bytes`.
+fn resize(total: &AtomicUsize, part: &mut usize, bytes: usize) {
+    if bytes > *part {
+        total.fetch_add(bytes - *part, Ordering::Relaxed);
+    } else if bytes < *part {
+        total.fetch_sub(*part - bytes, Ordering::Relaxed);
+    }
+    *part = bytes;
+}
+
+struct CountedPayload {
+    payload: Bytes,
+    _share: OutputShare,
+}
+
+impl AsRef<[u8]> for CountedPayload {
+    fn as_ref(&self) -> &[u8] {
+        &self.payload
     }
 }
 
@@ -87,6 +132,27 @@ mod tests {
         assert!((4_400_000..4_600_000).contains(&fill(&mut OutputShare::new(Arc::clone(&memory)))));
         drop(second);
         assert_eq!(memory.used(), 0);
+    }
+
+    #[test]
+    fn a_queued_message_is_counted_until_its_last_holder_drops_it() {
+        let mut share = OutputShare::new(OutputMemory::new(1_000_000));
+        let free = |share: &OutputShare| share.queue_limit(usize::MAX).unwrap();
+        for payload in [vec![], vec![0; 300_000]] {
+            let message = Message {
+                topic: base_types::TopicName::new("a").unwrap(),
+                payload: payload.into(),
+                qos: base_types::QoS::AtLeastOnce,
+                retain: false,
+                properties: Bytes::new(),
+                expires_at: None,
+                publisher: None,
+            };
+            let copy = share.counted_copy(&message).clone();
+            assert_eq!((&copy, free(&share)), (&message, 1_000_000 - queued_memory(&message)));
+        }
+        share.set(1_000_000);
+        assert_eq!(free(&share), 1_000_000, "neither dropped messages nor unsent output limit a queue");
     }
 
     #[test]

@@ -6,11 +6,12 @@ use super::outbox::SHARE_FROM;
 use super::{Moment, Shard};
 use crate::delivery::live::Target;
 use crate::delivery::mailbox::{Authorize, ShardCommand};
+use crate::machine::output::OutputShare;
 use crate::records::counters;
 use base_types::{Message, PacketId, QoS, WallMs};
 use bytes::{Bytes, BytesMut};
 use mqtt_codec::{PublishParts, Version};
-use mqtt_session::{Alias, Delivery};
+use mqtt_session::{Alias, Delivery, queued_memory};
 use std::cell::RefCell;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -26,6 +27,8 @@ pub(super) struct Frames {
     v3: Option<Bytes>,
     v5: Option<Bytes>,
     detached: Option<Arc<Message>>,
+    /// Like `detached`, for long queues.
+    counted: Option<Arc<Message>>,
 }
 
 /// PUBLISH for one receiver, as requested by [`mqtt_session::Action::Deliver`].
@@ -38,13 +41,18 @@ pub(super) struct Sending {
 
 impl Frames {
     pub(super) fn new(receivers: usize) -> Self {
-        Self { receivers, v3: None, v5: None, detached: None }
+        Self { receivers, v3: None, v5: None, detached: None, counted: None }
     }
 
     /// Returns a copy of the message in memory of its own, for a receiver that queues it. Otherwise a small message
     /// would keep a whole read buffer allocated.
     fn detached(&mut self, message: &Arc<Message>) -> Arc<Message> {
         Arc::clone(self.detached.get_or_insert_with(|| Arc::new(message.detached())))
+    }
+
+    /// Like [`Self::detached`], but the copy counts against the node's memory for queues.
+    fn counted(&mut self, message: &Message, memory: &OutputShare) -> Arc<Message> {
+        Arc::clone(self.counted.get_or_insert_with(|| Arc::new(memory.counted_copy(message))))
     }
 }
 
@@ -155,10 +163,14 @@ impl Shard {
         if message.retain {
             conn_ref.discard_older_retained(&message.topic);
         }
-        let mut message = if conn_ref.session.would_queue(target.qos, &message.topic) {
-            frames.detached(message)
+        let (mut message, limit) = if conn_ref.session.would_queue(target.qos, &message.topic) {
+            let memory = &conn_ref.output.memory;
+            match memory.queue_limit(conn_ref.session.queue_memory() + queued_memory(message)) {
+                None => (frames.detached(message), None),
+                limit => (frames.counted(message, memory), limit),
+            }
         } else {
-            Arc::clone(message)
+            (Arc::clone(message), None)
         };
         if let Some(group) = target.group {
             // Another subscription of the client may get the same message.
@@ -177,7 +189,7 @@ impl Shard {
                 false => target.identifiers.into_vec(),
             },
         };
-        self.handle_delivery(&mut conn_ref, at, delivery, frames);
+        self.handle_delivery(&mut conn_ref, at, delivery, limit, frames);
         if conn_ref.output.fills_a_write() {
             self.write(&mut conn_ref, at.now);
         }

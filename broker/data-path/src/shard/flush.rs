@@ -147,6 +147,8 @@ impl Shard {
         self.send_retained(&mut conn_ref, at);
         self.send_streams(&mut conn_ref, at);
         self.write(&mut conn_ref, at.now);
+        let queued = conn_ref.session.queue_length();
+        conn_ref.output.memory.set_queue_length(queued);
         if conn_ref.wants_retained() || conn_ref.can_resume() {
             self.flush_again(conn_ref.me);
         }

@@ -38,8 +38,8 @@ pub(super) struct Output {
     pub(super) outbox: Outbox,
     /// Size of the unsent output when the client last took some of it.
     left_to_write: usize,
-    /// Part of the node's memory for unsent output that this connection uses.
-    memory: OutputShare,
+    /// Part of the node's memory for unsent output and queues that this connection uses.
+    pub(super) memory: OutputShare,
     pub(super) throttle: Throttle,
     /// Time since which the transport has taken nothing.
     pub(super) blocked_since: Option<Instant>,

@@ -21,7 +21,7 @@ impl InboxLink {
 impl Session {
     /// Handles a message that was not queued in a stored session. If the client's session is stored, the message is
     /// sent with QoS 0, because only messages from the stored queue can have QoS 1 or 2.
-    pub(crate) fn deliver(&mut self, wall: WallMs, mut delivery: Delivery, out: &mut Vec<Action>) {
+    pub(crate) fn deliver(&mut self, wall: WallMs, mut delivery: Delivery, memory: usize, out: &mut Vec<Action>) {
         if !matches!(self.phase, Phase::Connected) {
             return;
         }
@@ -35,7 +35,7 @@ impl Session {
         if !self.must_queue(delivery.qos, &delivery.message.topic) {
             self.send_live(delivery, out);
         } else {
-            let dropped = self.queue.push(delivery, &self.settings);
+            let dropped = self.queue.push(delivery, &self.settings, memory);
             if dropped > 0 {
                 out.push(Action::Dropped { cause: DropReason::QueueFull, count: dropped });
             }
@@ -337,6 +337,18 @@ impl Session {
     pub fn would_queue(&self, qos: QoS, topic: &TopicName) -> bool {
         let is_kept = || qos == QoS::AtLeastOnce && self.unacknowledged.as_ref().is_some_and(|sent| sent.is_long());
         self.inbox.is_none() && (self.must_queue(qos, topic) || is_kept())
+    }
+
+    /// Returns how many messages wait in the queue of a session that is not stored.
+    #[must_use]
+    pub fn queue_length(&self) -> usize {
+        self.queue.len()
+    }
+
+    /// Returns the sum of [`queued_memory`](crate::queued_memory) for these messages.
+    #[must_use]
+    pub fn queue_memory(&self) -> usize {
+        self.queue.memory()
     }
 
     /// Takes charge of a denied message from the stored queue if the client may hold its packet identifier, and returns

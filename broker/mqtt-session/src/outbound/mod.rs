@@ -16,6 +16,7 @@ mod window;
 
 pub(crate) use alias::AliasesOut;
 pub(crate) use live_queue::LiveQueue;
+pub use live_queue::queued_memory;
 pub(crate) use puller::InboxReader;
 pub(crate) use streamed::Streamed;
 pub(crate) use unacknowledged::Unacknowledged;
