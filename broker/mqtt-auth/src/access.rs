@@ -12,6 +12,7 @@ use crate::certificate::{Certificate, is_subject_or_uri};
 use crate::cluster_users::ClusterAccounts;
 use crate::fingerprint::{Fingerprint, Fingerprints};
 use crate::http_service::HttpService;
+use crate::jwt::is_of_other_key;
 use crate::known_devices::KnownDevices;
 use crate::limiter::{Limiter, Verdict};
 use crate::mosquitto::AclFile;
@@ -412,8 +413,11 @@ impl Access {
     /// Asks the providers in their order, from the index `first` on. If that is not 0, an earlier provider has
     /// determined the username, see [`Answer::Named`].
     async fn ask(&self, info: &ConnectInfo, first: usize) -> Decision {
-        let mut why = None;
+        let (mut why, mut of_other_key) = (None, None);
         for (index, (_, provider)) in self.providers.iter().enumerate().skip(first) {
+            if of_other_key.is_some() && !provider.checks_signatures() {
+                continue;
+            }
             match provider.login(info).await {
                 Answer::NotMine(reason) => why = why.or(reason),
                 Answer::Named(user) => {
@@ -421,6 +425,8 @@ impl Access {
                     return self.login_from(&named, index + 1).await;
                 }
                 Answer::Continue(data) => return Decision::Continue(data),
+                // While a key is replaced, a later provider has the other one.
+                Answer::Refuse(refusal) if is_of_other_key(refusal) => of_other_key = of_other_key.or(Some(refusal)),
                 Answer::Refuse(refusal) => return Decision::Refuse(refusal),
                 Answer::Accept(grant) if first > 0 && !is_for_named(&grant, info) => {
                     let why = "the credentials belong to a different user than the client's certificate";
@@ -428,6 +434,9 @@ impl Access {
                 }
                 Answer::Accept(grant) => return self.accept(grant, index, info),
             }
+        }
+        if let Some(refusal) = of_other_key {
+            return Decision::Refuse(refusal);
         }
         let has_name = !self.providers.is_empty() && login_name(info).is_some();
         let refusal = match (why, self.anonymous) {

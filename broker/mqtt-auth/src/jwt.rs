@@ -27,6 +27,14 @@ const METHOD: &str = "JWT";
 const ANY: &str = "any";
 /// Difference between the clocks of the broker and of the issuer that does not matter for the start of a token.
 const CLOCK_DIFFERENCE_MS: u64 = 30_000;
+const OTHER_ALGORITHM: Refusal =
+    Refusal::Invalid("the token is signed with an algorithm that does not belong to the key");
+const WRONG_SIGNATURE: Refusal = Refusal::Invalid("the signature of the token is wrong");
+
+/// Returns whether a token was refused because none of the provider's keys has signed it.
+pub(crate) fn is_of_other_key(refusal: Refusal) -> bool {
+    [OTHER_ALGORITHM, WRONG_SIGNATURE].contains(&refusal)
+}
 
 /// Provider `jwt`: accepts clients with a token that a known key has signed. The token is in the password, or in the
 /// Authentication Data of the method `JWT`.
@@ -157,10 +165,8 @@ impl Jwt {
             Some(Verdict::Valid) => return None,
             None => Answer::Refuse(Refusal::Unavailable),
             Some(Verdict::UnknownKey) => Answer::NotMine(Some("no key has the id (kid) that the token names")),
-            Some(Verdict::OtherAlgorithm) => Answer::Refuse(Refusal::Invalid(
-                "the token is signed with an algorithm that does not belong to the key",
-            )),
-            Some(Verdict::WrongSignature) => Answer::Refuse(Refusal::Invalid("the signature of the token is wrong")),
+            Some(Verdict::OtherAlgorithm) => Answer::Refuse(OTHER_ALGORITHM),
+            Some(Verdict::WrongSignature) => Answer::Refuse(WRONG_SIGNATURE),
         })
     }
 

@@ -319,3 +319,30 @@ async fn wrong_passwords_with_the_same_user_name_do_not_keep_a_valid_token_out()
         assert!(matches!(access.login(&info(wrong)).await, Decision::Refuse(Refusal::TooManyFailures)));
     }
 }
+
+#[tokio::test]
+async fn the_provider_with_the_key_of_a_token_decides() {
+    struct Passwords;
+    #[async_trait]
+    impl Provider for Passwords {
+        async fn login(&self, _: &ConnectInfo) -> Answer {
+            Answer::Refuse(Refusal::BadCredentials)
+        }
+    }
+    async fn refusal(providers: [(Value, &str); 2]) -> Option<Refusal> {
+        let [(first, _first_file), (second, _second_file)] = providers.map(|(options, secret)| jwt(options, secret));
+        let providers = [Arc::new(first) as _, Arc::new(Passwords) as _, Arc::new(second) as _];
+        let access = Access::open(AccessConfig::default()).unwrap().with_providers(providers);
+        match access.login(&info(&with_secret(&json!({ "sub": "ann", "aud": "broker" })))).await {
+            Decision::Accept(..) => None,
+            Decision::Refuse(refusal) => Some(refusal),
+            Decision::Continue(_) => panic!("a token needs no further step"),
+        }
+    }
+    let (other, strict) = (SECRET.to_uppercase(), json!({ "audience": "another" }));
+    let wrong_audience = Some(Refusal::Invalid("the token is for another audience"));
+    assert_eq!(refusal([(json!({}), &other), (json!({}), SECRET)]).await, None);
+    assert_eq!(refusal([(json!({}), &other), (json!({}), &other)]).await, Some(WRONG_SIGNATURE));
+    assert_eq!(refusal([(json!({}), &other), (strict.clone(), SECRET)]).await, wrong_audience);
+    assert_eq!(refusal([(strict, SECRET), (json!({}), SECRET)]).await, wrong_audience);
+}
