@@ -1027,3 +1027,28 @@ fn a_backup_or_restore_that_omits_the_cluster_acl_says_so() -> io::Result<()> {
     stream.read_to_end(&mut Vec::new())?;
     wait_until("the node logs a warning", LIMIT, || Ok(is_logged()))
 }
+
+#[test]
+fn a_cluster_restores_the_backup_of_a_single_node_except_for_messages_that_it_cannot_replicate() -> io::Result<()> {
+    let (net, scratch) = (Net::loopback(3), TempDir::new()?);
+    let file = scratch.path().join("single.backup").display().to_string();
+    let single = Node::start_default()?;
+    run(&single, &["tenant", "set", "default", "MaxUserPayloadBytes=70000000"])?;
+    let mut archive = persistent(single.mqtt(), "archive")?;
+    archive.subscribe("camera/+", 1)?;
+    archive.disconnect()?;
+    let mut camera = guest(single.mqtt())?;
+    for (topic, bytes) in [("camera/first", 1), ("camera/video", 65 << 20), ("camera/last", 1)] {
+        assert_eq!(camera.publish(topic, &"x".repeat(bytes), 1, true)?, 0);
+    }
+    run(&single, &["backup", "create", &file])?;
+
+    let cluster = Cluster::start(&net, ClusterSetup::of(3)?, &scratch.path().join("nodes"), LIMIT)?;
+    let (code, text) = cluster.run(0, &["restore", &file])?;
+    assert_eq!((code, text.matches("\"camera/video\"").count()), (Some(0), 2), "{text}");
+    assert!(text.contains("skipped 2 messages and restored the rest"), "{text}");
+    let mut archive = persistent(cluster.mqtt(1), "archive")?;
+    assert_eq!([archive.message()?.topic, archive.message()?.topic], ["camera/first", "camera/last"]);
+    assert_eq!(guest(cluster.mqtt(0))?.publish("camera/image", &"x".repeat(11 << 20), 1, false)?, 0);
+    Ok(())
+}

@@ -29,6 +29,7 @@ mod pace;
 mod restore;
 mod settings;
 mod sieve;
+mod sorted;
 mod stream_names;
 mod streams;
 mod survivors;

@@ -17,6 +17,9 @@ use serde::Deserialize;
 use std::sync::Arc;
 use telemetry::{LongResponse, audit};
 
+/// Maximum size of the records in one request of a restore: the largest message of MQTT, and other records before it.
+const RECORDS_MAX: usize = 260 << 20;
+
 pub(super) fn routes() -> [Route; 6] {
     use Role::{Administer, View};
     let create = "Makes a backup of the cluster; the response is the file";
@@ -39,7 +42,10 @@ pub(super) fn routes() -> [Route; 6] {
                 audit!(management.gate, &caller, { backup, only, }, "began to restore a backup");
                 Ok(begun)
             }),
-        Route::new(PUT, "/restore/{run}", Administer, part).handler(restore).answers::<RestoredPart>(),
+        Route::new(PUT, "/restore/{run}", Administer, part)
+            .handler(restore)
+            .with_body_max(RECORDS_MAX)
+            .answers::<RestoredPart>(),
         Route::new(POST, "/restore/{run}/end", Administer, "Ends a restore, so that the sessions get new messages")
             .act(async |management, caller, OneRestore { run }| {
                 let end: RestoreEnd = management.ask_here(ask::EndRestore { run }).await?;

@@ -70,6 +70,8 @@ pub(super) struct Route {
     /// Whether requests can ask for [`REQUIRE_COMMIT`].
     commits: bool,
     token_check: TokenCheck,
+    /// Maximum size of a request body in bytes.
+    body_max: usize,
     handler: MethodRouter<Arc<Management>>,
 }
 
@@ -106,6 +108,7 @@ impl Route {
             is_in_tenant: false,
             commits: false,
             token_check: TokenCheck::Confirm,
+            body_max: BODY_MAX,
             handler,
         }
     }
@@ -214,6 +217,11 @@ impl Route {
         Self { token_check: TokenCheck::Recheck, ..self }
     }
 
+    /// Lets the body of a request have up to `body_max` bytes.
+    pub(super) fn with_body_max(self, body_max: usize) -> Self {
+        Self { body_max, ..self }
+    }
+
     /// Leaves the check for a removed token to the operation.
     pub(super) fn checks_token(self) -> Self {
         Self { token_check: TokenCheck::Own, ..self }
@@ -279,7 +287,8 @@ impl Route {
             TokenCheck::Recheck => self.handler.route_layer(from_fn_with_state(state, recheck_writer)),
             TokenCheck::Own => self.handler,
         };
-        Self { handler, ..self }
+        // The check of the token reads the body first.
+        Self { handler: handler.route_layer(DefaultBodyLimit::max(self.body_max)), ..self }
     }
 
     /// If the path of `other` matches a value of this route's last parameter, as `/users/import` does for

@@ -129,6 +129,8 @@ pub struct Restored {
     pub balancers: u64,
     /// Number of sessions that were skipped because their client ids belong to other users.
     pub skipped_sessions: u64,
+    /// Number of messages that were skipped because they are too large for a cluster.
+    pub skipped_messages: u64,
     /// Names of the first 20 users.
     pub user_names: Vec<String>,
     /// Names of the first 20 API tokens.
@@ -172,6 +174,7 @@ impl std::ops::Add for Restored {
             acls: self.acls + other.acls,
             balancers: self.balancers + other.balancers,
             skipped_sessions: self.skipped_sessions + other.skipped_sessions,
+            skipped_messages: self.skipped_messages + other.skipped_messages,
             user_names: self.user_names.into_iter().chain(other.user_names).take(Self::NAMES_MAX).collect(),
             token_names: self.token_names.into_iter().chain(other.token_names).take(Self::NAMES_MAX).collect(),
             warnings: [self.warnings, other.warnings].concat(),

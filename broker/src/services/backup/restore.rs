@@ -3,14 +3,14 @@
 //! A restore has a random number, under which the stores remember what they have restored. If it is interrupted, the
 //! next attempt with the same backup continues with the same number, and nothing is restored twice.
 
-use super::convert::session;
+use super::sorted::Sorted;
 use super::{Backups, commit_everywhere, random_number};
 use crate::cluster::SharedSettings;
 use crate::services::bridges::Bridges;
 use crate::services::deletions::{Deletions, is_reused_since};
 use crate::services::errors::{not_agreed, not_retained};
-use backup_file::{Record, SettingKind, StoredWill, fits, records};
-use base_types::{ClientKey, Message, TenantId, WallMs};
+use backup_file::{StoredWill, fits};
+use base_types::{TenantId, WallMs};
 use bytes::Bytes;
 use futures_util::future::{join_all, try_join_all};
 use hermod_data_path::delivery::node::Node;
@@ -27,7 +27,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::iter::successors;
 use std::sync::Arc;
 use std::time::Duration;
-use stream_api::{Piece, Stage, StreamView};
+use stream_api::{Stage, StreamView};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
 
@@ -168,56 +168,6 @@ pub(crate) async fn resume_abandoned(node: Arc<Node>, notes: Arc<SharedSettings>
         }
     };
     stop.run_until_cancelled(resume).await;
-}
-
-/// Records of one request, by the store that gets them.
-#[derive(Default)]
-struct Sorted {
-    sessions: Vec<ImportedSession>,
-    wills: Vec<(ClientKey, u64, u64, StoredWill)>,
-    retained: Vec<(TenantId, Message)>,
-    settings: Vec<(SettingKind, String, Value)>,
-    bridges: Vec<(SettingKind, String, Value)>,
-    streams: Vec<Piece>,
-}
-
-impl Sorted {
-    fn read(block: Bytes, source: u64) -> Result<Self, AskError> {
-        let wrong = |why: String| AskError::Refused(format!("the records of the backup can't be read: {why}"));
-        let mut sorted = Self::default();
-        for record in records(block) {
-            match record.map_err(|error| wrong(error.to_string()))? {
-                Record::Session(part) => {
-                    let next = session(*part, source);
-                    // The store needs all parts of a session in one call, so that it can repeat them in order.
-                    match sorted.sessions.last_mut().filter(|last| last.number == next.number && next.state.is_none()) {
-                        Some(last) => {
-                            last.subscriptions.extend(next.subscriptions);
-                            last.messages.extend(next.messages);
-                        }
-                        None => sorted.sessions.push(next),
-                    }
-                }
-                Record::Will { client, number, connection, will } => {
-                    sorted.wills.push((client, number, connection, *will));
-                }
-                Record::Stream(piece) => sorted.streams.push(*piece),
-                Record::Retained { tenant, message } => sorted.retained.push((tenant, *message)),
-                Record::Setting { kind, key, value } => {
-                    let value = serde_json::from_str(&value).map_err(|error| wrong(error.to_string()))?;
-                    let list = if kind == SettingKind::Bridge { &mut sorted.bridges } else { &mut sorted.settings };
-                    list.push((kind, key, value));
-                }
-            }
-        }
-        // Only the last session can continue in the next request.
-        for session in sorted.sessions.iter_mut().rev().skip(1) {
-            if let Some(state) = &mut session.state {
-                state.has_empty_queue = session.messages.is_empty();
-            }
-        }
-        Ok(sorted)
-    }
 }
 
 fn run_number(run: &str) -> Option<u64> {
@@ -381,9 +331,13 @@ impl Backups {
 
     async fn add_records(&self, progress: Progress, source: u64, block: Bytes) -> Result<Option<Restored>, AskError> {
         let (is_whole, backup, now) = (progress.is_whole(), progress.wanted.backup.clone(), self.node.clock.wall());
-        let Sorted { mut sessions, mut wills, retained, settings, bridges, streams } = Sorted::read(block, source)?;
+        let mut sorted = Sorted::read(block, source)?;
+        let too_large = if self.membership.is_some() { sorted.fit_for_cluster()? } else { Vec::new() };
+        let Sorted { mut sessions, mut wills, retained, settings, bridges, streams } = sorted;
         let mut added =
             self.restore_settings(settings).await? + self.restore_streams(streams, &backup, is_whole).await?;
+        added.skipped_messages += too_large.len() as u64;
+        added.warnings.extend(too_large);
         for some in retained.chunks(AT_ONCE) {
             let adding = some.iter().map(|(tenant, message)| self.node.retain.import(tenant, message));
             added.retained += try_join_all(adding).await.map_err(not_retained)?.into_iter().map(u64::from).sum::<u64>();

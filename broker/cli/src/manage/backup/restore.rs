@@ -117,7 +117,7 @@ impl RestoreArgs {
             (all.sessions, all.messages) = (sent.sessions, sent.messages);
         }
         output::line(if self.is_whole() {
-            full_outcome(&all, added.as_ref().map_or(0, |added| added.skipped_sessions))
+            full_outcome(&all, added.as_ref().unwrap_or(&Restored::default()))
         } else {
             outcome(&sent, added.as_ref())?
         })?;
@@ -277,10 +277,12 @@ fn end(node: &Node, run: &str) -> Result<(), CliError> {
 }
 
 /// Describes the effect of a full restore.
-fn full_outcome(all: &Totals, skipped_sessions: u64) -> String {
-    match skipped_sessions {
-        0 => format!("restored {}", content(all)),
-        skipped => format!("skipped {} and restored the rest of {}", count(skipped, "session"), content(all)),
+fn full_outcome(all: &Totals, added: &Restored) -> String {
+    let skipped = [(added.skipped_sessions, "session"), (added.skipped_messages, "message")];
+    let skipped: Vec<_> = skipped.into_iter().filter(|(n, _)| *n > 0).map(|(n, what)| count(n, what)).collect();
+    match skipped.is_empty() {
+        true => format!("restored {}", content(all)),
+        false => format!("skipped {} and restored the rest of {}", list(&skipped), content(all)),
     }
 }
 
@@ -348,7 +350,7 @@ mod tests {
     #[test]
     fn a_full_restore_reports_the_skipped_sessions_of_all_requests() {
         let part = Restored { skipped_sessions: 1, ..Restored::default() };
-        let text = full_outcome(&Totals { sessions: 3, ..Totals::default() }, (part.clone() + part).skipped_sessions);
+        let text = full_outcome(&Totals { sessions: 3, ..Totals::default() }, &(part.clone() + part));
         assert!(text.starts_with("skipped 2 sessions and restored the rest of 3 sessions"), "{text}");
     }
 
