@@ -57,6 +57,14 @@ pub enum OpenError {
         /// Id of this node.
         node: NodeId,
     },
+    /// The data directory has a log entry or a value that exceeds the present [`KvConfig::command_bytes`].
+    #[error("the data directory {} has an entry of {bytes} bytes, which is too large to be replicated", path.display())]
+    Oversized {
+        /// Path of the data directory.
+        path: PathBuf,
+        /// Size of the entry.
+        bytes: usize,
+    },
     /// The file system reported an error.
     #[error("can't {doing} {}: {source}", path.display())]
     Io {

@@ -1,12 +1,14 @@
 //! Tests that a node refuses to start if its configuration is wrong, or if its port or data directory is in use. The
 //! node reports all mistakes in the configuration at once, and does not change its data directory.
 
-use hermod_tests::{Node, NodeSetup, hermod};
+use hermod_tests::wire::{Connect, Level};
+use hermod_tests::{Client, Node, NodeSetup, free_port, hermod};
 use std::fs;
 use std::io;
 use std::net::TcpListener;
 use std::path::Path;
 use std::process::Command;
+use std::time::Duration;
 use tempfile::TempDir;
 
 /// Starts a node with a configuration that it must refuse, and returns its output.
@@ -67,5 +69,25 @@ fn nothing_listens_for_strangers_without_a_word() -> io::Result<()> {
     let yaml = "mqttServiceConfig:\n  server:\n    tcpListener: { host: 0.0.0.0, port: 18830 }\n";
     let told = refused(directory.path(), yaml, &[])?;
     assert!(told.contains("allowAnonymous"), "{told}");
+    Ok(())
+}
+
+#[test]
+fn a_node_joins_no_cluster_with_a_message_that_it_cannot_replicate() -> io::Result<()> {
+    let directory = TempDir::new()?;
+    let alone = || NodeSetup { data_dir: Some(directory.path().join("data")), ..NodeSetup::default() };
+    let mut node = Node::start(NodeSetup { arguments: vec!["-DMaxUserPayloadBytes=30000000".to_owned()], ..alone() })?;
+    let (camera, video) = (Connect::clean(Level::V5, "camera"), "x".repeat(20 << 20));
+    assert!(Client::connect(node.mqtt(), &camera)?.publish("video", &video, 1, true)? < 0x80);
+    node.daemon().terminate(Duration::from_secs(300))?;
+    let top = format!("clusterConfig: {{ host: 127.0.0.1, port: {} }}\n", free_port()?);
+    for _ in 0..2 {
+        let told = Node::start(NodeSetup { top: top.clone(), ..alone() }).err().map(|error| error.to_string());
+        assert!(told.as_ref().is_some_and(|told| told.contains("too large to be replicated")), "{told:?}");
+    }
+    let node = Node::start(alone())?;
+    let mut viewer = Client::connect(node.mqtt(), &camera)?;
+    viewer.subscribe("video", 1)?;
+    assert_eq!(viewer.message()?.payload.len(), video.len());
     Ok(())
 }

@@ -56,6 +56,9 @@ impl Unusable {
             OpenError::Format { .. } => {
                 format!("{error}. Start the release that wrote the directory, or set another `dataDir`")
             }
+            OpenError::Oversized { .. } => format!(
+                "{error}. Start this node without clusterConfig, make a backup, and restore that into a new cluster"
+            ),
             OpenError::OtherNode { .. } => {
                 format!("{error}. If the file `identity` in this directory was lost, restore that file")
             }

@@ -18,7 +18,9 @@ use management::Condition;
 use management::ask::ENABLED_AS_NEW;
 use metadata_store::{Draft, Key, Row, Scope, Store, Table, Tables, View};
 use mqtt_session::Settings;
-use node_config::{NodeConfig, Overrides, SettingError, override_setting, plain_setting, setting_name};
+use node_config::{
+    NodeConfig, Overrides, PACKET_BETWEEN_NODES, SettingError, override_setting, plain_setting, setting_name,
+};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -312,7 +314,7 @@ impl TenantSettings {
     fn resolve(&self, tenant: &TenantId, overrides: Overrides) -> Settings {
         let mut settings = Settings::clone(&self.node.tenants.defaults());
         for (name, value) in overrides {
-            let Err(error) = override_setting(&mut settings, &name, &value, self.cluster.is_some()) else { continue };
+            let Err(error) = override_setting(&mut settings, &name, &value, false) else { continue };
             let tenant = tenant.as_str();
             if name == ENABLED {
                 settings.enabled = false;
@@ -326,6 +328,10 @@ impl TenantSettings {
                     name, "this node ignores {name} of the tenant {tenant:?} ({error}); upgrade it, or unset the key"
                 );
             }
+        }
+        // The value may have been set on a single node that has grown or was restored since.
+        if self.cluster.is_some() {
+            settings.max_user_payload_bytes = settings.max_user_payload_bytes.min(PACKET_BETWEEN_NODES);
         }
         settings
     }

@@ -1,0 +1,27 @@
+//! Finds data that was stored under a higher [`KvConfig::command_bytes`]. A single node may allow commands that fit into
+//! no request to another node. Its range would stop at such a log entry once it has other voters.
+
+use crate::engine::Engine;
+use crate::{KvConfig, OpenError};
+use base_kv_api::Visit;
+use tracing::info;
+
+/// Number of bytes by which a log entry or a value may exceed its command.
+const FRAMING: usize = 1 << 20;
+
+/// Reads all log entries and values, and fails if one is larger than a command may be. Blocks.
+pub(super) fn refuse(config: &KvConfig, engines: [&dyn Engine; 2]) -> Result<(), OpenError> {
+    info!("checking once that all stored data is small enough to be replicated");
+    let limit = config.command_bytes.saturating_add(FRAMING);
+    for engine in engines {
+        let mut bytes = 0;
+        engine.scan(&[0][..]..&[0xff][..], &mut |_, value| {
+            bytes = value.len();
+            if bytes > limit { Visit::Enough } else { Visit::More }
+        })?;
+        if bytes > limit {
+            return Err(OpenError::Oversized { path: config.data_dir.clone(), bytes });
+        }
+    }
+    Ok(())
+}
