@@ -3,6 +3,7 @@
 use super::database::{Database, Queued, Session, Stored, Subscription};
 use crate::node::{Node, read};
 use crate::{CliError, output};
+use base_types::SubscriptionFilter;
 use base64ct::{Base64, Encoding};
 use bytes::BytesMut;
 use inbox_api::packet_id_of;
@@ -94,7 +95,7 @@ pub(super) fn import(path: &Path, node: &Node) -> Result<(), CliError> {
     let (retained, sessions) = (count(sender.retained, "retained message"), count(sender.sessions, "session"));
     let except = match sender.left_out {
         0 => String::new(),
-        left_out => format!(", except for {} that the node left out", count(left_out, "item")),
+        left_out => format!(", except for {} left out", count(left_out, "item")),
     };
     let messages = count(messages, "waiting message");
     output::line(format_args!("imported {retained} and {sessions} with {messages}{except}"))?;
@@ -128,7 +129,7 @@ struct Sender<'a> {
     now: i64,
     retained: u64,
     sessions: u64,
-    /// Number of sessions and messages that were sent, but not imported.
+    /// Number of sessions, subscriptions and messages that were not imported.
     left_out: u64,
     reported: Instant,
 }
@@ -155,7 +156,7 @@ impl<'a> Sender<'a> {
 
     /// Returns a PUBLISH packet in base64. Returns `None` for a message that has expired, and reports one that Hermod
     /// refuses.
-    fn publish(&self, stored: &Stored, qos: u8, retain: bool, packet_id: u16, identifier: u32) -> Option<String> {
+    fn publish(&mut self, stored: &Stored, qos: u8, retain: bool, packet_id: u16, identifier: u32) -> Option<String> {
         let left = stored.expires_at - self.now;
         if stored.expires_at > 0 && left <= 0 {
             return None;
@@ -163,6 +164,7 @@ impl<'a> Sender<'a> {
         let expiry = (stored.expires_at > 0).then(|| u32::try_from(left).unwrap_or(u32::MAX));
         let packet = publish_packet(stored, qos, retain, packet_id, identifier, expiry);
         let Some(what) = flaw(&packet, &stored.topic) else { return Some(Base64::encode_string(&packet)) };
+        self.left_out += 1;
         output::warn(format_args!("left out {what} with the topic {:?}", stored.topic));
         None
     }
@@ -202,8 +204,9 @@ impl<'a> Sender<'a> {
         self.add(client_id.len(), |part| part.sessions.push(with_state))?;
         for subscription in &session.subscriptions {
             let packet = subscribe_packet(subscription);
-            if check(&packet, Role::Server).is_none() {
-                let filter = &subscription.filter;
+            let filter = &subscription.filter;
+            if check(&packet, Role::Server).is_none() || SubscriptionFilter::parse(&filter.as_str().into()).is_err() {
+                self.left_out += 1;
                 output::warn(format_args!("left out an invalid subscription of client {client_id:?}: {filter:?}"));
                 continue;
             }
@@ -348,7 +351,7 @@ fn publish_packet(
     identifier: u32,
     expiry: Option<u32>,
 ) -> Vec<u8> {
-    let mut properties = stored.properties.clone();
+    let mut properties = valid_properties(&stored.properties);
     if let Some(expiry) = expiry {
         properties.push(0x02);
         properties.extend(expiry.to_be_bytes());
@@ -366,6 +369,41 @@ fn publish_packet(
     body.extend(properties);
     body.extend(&stored.payload);
     packet(0x30 | (qos & 3) << 1 | u8::from(retain), &body)
+}
+
+/// Returns the properties of a message without those that MQTT 5.0 forbids, but Mosquitto forwards, such as an empty
+/// Response Topic.
+fn valid_properties(mut properties: &[u8]) -> Vec<u8> {
+    let is_valid = |property: &[u8]| {
+        let mut body = Vec::new();
+        put_text(&mut body, "topic");
+        put_varint(&mut body, property.len());
+        body.extend(property);
+        check(&packet(0x30, &body), Role::Client).is_some()
+    };
+    let mut valid = Vec::with_capacity(properties.len());
+    while let Some((first, rest)) = property_length(properties).and_then(|length| properties.split_at_checked(length)) {
+        if is_valid(first) {
+            valid.extend(first);
+        }
+        properties = rest;
+    }
+    valid.extend(properties);
+    valid
+}
+
+/// Returns the length of the first property, if it is one that a broker forwards.
+fn property_length(properties: &[u8]) -> Option<usize> {
+    let after_text = |at: usize| Some(at + 2 + usize::from(u16::from_be_bytes(*properties.get(at..)?.first_chunk()?)));
+    match properties.first()? {
+        // Payload Format Indicator
+        0x01 => Some(2),
+        // Content Type, Response Topic and Correlation Data
+        0x03 | 0x08 | 0x09 => after_text(1),
+        // User Property
+        0x26 => after_text(after_text(1)?),
+        _ => None,
+    }
 }
 
 fn subscribe_packet(subscription: &Subscription) -> Vec<u8> {
@@ -403,6 +441,14 @@ mod tests {
         assert!(goes_on(&[None, Some(&["a", "b"]), Some(&["a", "b"]), Some(&["a"])]));
         assert!(!goes_on(&[Some(&[]), None, Some(&["a"])]));
         assert!(!goes_on(&[Some(&["a"]), Some(&["b"])]));
+    }
+
+    #[test]
+    fn only_the_invalid_properties_of_a_message_are_removed() {
+        let (user, response): (&[u8], &[u8]) = (b"\x26\0\x01k\0\x01v", b"\x08\0\x01a");
+        for invalid in [&b"\x08\0\0"[..], b"\x08\0\x01#", b"\x01\x02"] {
+            assert_eq!(valid_properties(&[user, invalid, response].concat()), [user, response].concat());
+        }
     }
 
     #[test]
