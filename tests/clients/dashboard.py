@@ -286,6 +286,8 @@ def give_a_viewer_access(browser: Browser, page: Page) -> None:
     page.get_by_label("Name of the person").fill("wall")
     page.get_by_role("button", name="Create token").click()
     secret = page.locator(".secret").inner_text()
+    page.reload()
+    assert page.locator(".secret").count() == 0, "a reload has replaced the new token"
     viewer = browser.new_context(extra_http_headers={"Authorization": f"Bearer {secret}"}).new_page()
     for name, path in PAGES.items():
         answer = viewer.goto(DIRECT + path)

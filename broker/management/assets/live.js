@@ -52,6 +52,9 @@ function follow() {
   }
 }
 
+// A reload would send the form again, which replaces the token that the operator has just copied.
+if (document.querySelector(".secret") !== null) history.replaceState(null, "", location.href);
+
 document.addEventListener("visibilitychange", follow);
 follow();
 
