@@ -2,11 +2,12 @@
 
 use hermod_tests::lab::{Cluster, ClusterSetup, Net};
 use hermod_tests::wire::{Connect, Incoming, Level, Will};
-use hermod_tests::{Client, Node, NodeSetup, Program, Tool, lacks, python, script, tenant_logins, wait_until};
+use hermod_tests::{Client, Node, NodeSetup, Program, Tool, hermod, lacks, python, script, tenant_logins, wait_until};
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::ops::Range;
+use std::process::Command;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use std::{fs, io};
 use tempfile::TempDir;
@@ -233,6 +234,10 @@ fn mistakes_are_refused_with_their_cause() -> io::Result<()> {
         let (is_done, why) = node.run(&command.split(' ').collect::<Vec<_>>())?;
         assert!(!is_done && why.contains(cause), "{command}: {why}");
     }
+    let (host, port) = (node.mqtt().ip().to_string(), node.mqtt().port().to_string());
+    let sub = ["sub", "-h", &host, "-p", &port, "-q", "1", "-t", "$share/stream:unknown:g/#"];
+    let said = Command::new(hermod()?).args(sub).output()?.stderr;
+    assert!(String::from_utf8_lossy(&said).contains("there is no stream"));
     let me = Connect::persistent(Level::V5, "stored");
     let mut client = Client::connect(node.mqtt(), &me)?;
     for (filter, code, cause) in [

@@ -180,12 +180,14 @@ impl SubArgs {
 
     /// Warns about refused filters. Fails if all filters were refused, because no message would come.
     fn check(&self, suback: &SubAck) -> Result<(), CliError> {
+        // The packet has one reason string, which is shown with the first refusal.
+        let mut why = suback.properties.as_ref().and_then(|properties| properties.reason_string.as_deref());
         let refused: Vec<String> = self
             .topic
             .iter()
             .zip(&suback.reason_codes)
             .filter(|(_, code)| code.is_error())
-            .map(|(filter, code)| format!("{filter:?}: {}", explain(*code, None)))
+            .map(|(filter, code)| format!("{filter:?}: {}", explain(*code, why.take())))
             .collect();
         if !refused.is_empty() && refused.len() == suback.reason_codes.len() {
             return Err(CliError::Refused(refused.join(", ")));
