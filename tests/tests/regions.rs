@@ -255,6 +255,23 @@ fn a_switch_right_after_the_first_start_lasts() -> io::Result<()> {
 }
 
 #[test]
+fn a_switch_ends_when_the_old_region_can_take_over_again() -> io::Result<()> {
+    let (net, scratch) = (Net::loopback(2), TempDir::new()?);
+    let mut cluster = with_one_node(&net, scratch.path())?;
+    until_says(&cluster, 0, "region switch east", true, "region east: active")?;
+    launch(&mut cluster, 1, "region=west")?;
+    until_says(&cluster, 1, "status", true, " s behind")?;
+    let mut text = String::new();
+    wait_until("west takes over", LIMIT, || {
+        let code;
+        (code, text) = cluster.run(0, &["region", "switch", "west"])?;
+        Ok(code == Some(0))
+    })?;
+    assert!(text.lines().any(|line| line.starts_with("region east: standby") && line.ends_with("behind")), "{text}");
+    Ok(())
+}
+
+#[test]
 fn a_region_without_replicas_is_guided_through_a_second_failover() -> io::Result<()> {
     let (net, scratch) = (Net::loopback(2), TempDir::new()?);
     let mut cluster = with_one_node(&net, scratch.path())?;

@@ -15,6 +15,8 @@ const ASK_EVERY: Duration = Duration::from_millis(250);
 const REPORT_EVERY: Duration = Duration::from_secs(2);
 /// Time without progress after which a command gives up. The cluster may have to copy a range meanwhile.
 const PROGRESS_WITHIN: Duration = Duration::from_secs(300);
+/// Time for which a complete switch waits until the standby regions have caught up.
+const LAG_WITHIN: Duration = Duration::from_secs(10);
 
 /// Show regions, or switch or fail over to another one
 ///
@@ -100,6 +102,8 @@ impl RegionArgs {
             Some(Action::Switch { name }) => {
                 api.post(&format!("{REGIONS}/{}/switch", escape(name)), &Value::Null)?;
                 self.wait(|| Ok(votes_elsewhere(&read(api.get(REGIONS)?)?)))?;
+                let switched = Instant::now();
+                self.wait(|| Ok(unknown_lag(&read(api.get(REGIONS)?)?).filter(|_| switched.elapsed() < LAG_WITHIN)))?;
             }
             Some(Action::Promote { name, dry_run, yes }) => return self.promote(&api, name, *dry_run, *yes),
         }
@@ -153,6 +157,12 @@ impl RegionArgs {
 fn votes_elsewhere(Regions { regions, .. }: &Regions) -> Option<String> {
     let other = regions.iter().find(|it| it.has_votes_to_give())?;
     Some(format!("{} still votes in {}", other.name, count(other.votes_in_ranges, "range")))
+}
+
+/// Returns which running standby has not reported its lag yet. A switch back to it would be refused.
+fn unknown_lag(Regions { regions, .. }: &Regions) -> Option<String> {
+    let other = regions.iter().find(|it| it.state == "standby" && it.running > 0 && it.lag_millis.is_none())?;
+    Some(format!("{} has not caught up", other.name))
 }
 
 fn render(Regions { active, regions, max_lag_seconds, last_promotion, .. }: &Regions) -> String {
