@@ -159,7 +159,7 @@ fn change(args: &BalancerArgs, named: &Named, what: &str, body: &Value) -> Resul
         _ => {
             let plural = if changed.len() == 1 { "" } else { "s" };
             let stores = changed.join(", ");
-            output::line(format_args!("changed {balancer} on all nodes, for the store{plural} {stores}"))
+            output::line(format_args!("changed {balancer} on all live nodes, for the store{plural} {stores}"))
         }
     }
 }

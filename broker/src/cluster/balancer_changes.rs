@@ -94,7 +94,7 @@ impl BalancerChanges {
         self.0.set(&key(store, balancer), change.to_value()).await?;
         info!(
             store,
-            balancer, "the changed settings of balancer {balancer} of store {store} are in force on all nodes"
+            balancer, "the changed settings of balancer {balancer} of store {store} are in force on all live nodes"
         );
         Ok(())
     }
