@@ -29,15 +29,23 @@ pub(super) fn rewrite(site: &mut Site<'_>) -> io::Result<()> {
     for extension in ["yml", "txt"] {
         let file = directory.join(listener).with_extension(extension);
         let writer = thread::spawn(move || write_slowly(&file));
+        let mut is_probed = false;
         while !writer.is_finished() {
             for at in &ports {
-                if let Ok(code @ (0 | 0x10 | 0x86)) = probe(*at) {
-                    site.load.report(Breach::Access, format!("{at} applies half a file, and responds with {code:#x}"));
+                match probe(*at) {
+                    Ok(code @ (0 | 0x10 | 0x86)) => {
+                        site.load
+                            .report(Breach::Access, format!("{at} applies half a file, and responds with {code:#x}"));
+                    }
+                    answer => is_probed |= matches!(answer, Ok(0x87)),
                 }
             }
             site.turn()?;
         }
         writer.join().map_err(|_| io::Error::other("the writer of a file has panicked"))??;
+        if !is_probed {
+            return Err(io::Error::other("no node has answered a probe while a file was written"));
+        }
     }
     reset_listeners(&directory)
 }
