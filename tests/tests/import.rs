@@ -229,6 +229,22 @@ fn a_queued_message_is_imported_even_if_clients_may_not_send_such_a_large_one() 
 }
 
 #[test]
+fn only_the_settings_limit_the_size_of_an_imported_message() -> io::Result<()> {
+    let top = "tenantSettings: {MaxUserPayloadBytes: 70000000}\n".to_owned();
+    let (node, payload, mut packet) =
+        (Node::start(NodeSetup { top, ..NodeSetup::default() })?, vec![b'x'; 65 << 20], Vec::new());
+    let publish = wire::Publish { topic: b"image", payload: &payload, qos: 1, packet_id: 1, retain: true, dup: false };
+    wire::publish(&mut packet, Level::V5, &publish);
+    let data = format!(r#"{{"source": "0123456789abcdef", "retained": ["{}"]}}"#, Base64::encode_string(&packet));
+    let (status, result) = node.ask("POST /api/v1/import", &[], &data)?;
+    assert!(status == 200 && result.contains(r#""leftOut":[]"#), "{result}");
+    let mut viewer = Client::connect(node.mqtt(), &Connect::clean(Level::V5, "viewer"))?;
+    viewer.subscribe("image", 1)?;
+    assert_eq!(viewer.message()?.payload.len(), payload.len());
+    Ok(())
+}
+
+#[test]
 fn a_doubtful_session_is_merged_if_its_user_has_already_returned() -> io::Result<()> {
     let top = "allowAnonymous: true\nauth: {providers: [clusterUsers]}\n".to_owned();
     let node = Node::start(NodeSetup { top, ..NodeSetup::default() })?;

@@ -17,15 +17,13 @@ use hermod_data_path::delivery::tasks::StoreQueues;
 use hermod_data_path::sessions::{self, SESSIONS};
 use inbox_store::{Division, InboxConfig, InboxStore};
 use metadata_store::{Feed, MetadataCoproc};
+use mqtt_codec::MAX_PACKET_SIZE;
 use node_config::{NodeConfig, PACKET_BETWEEN_NODES};
 use retain_store::{RetainConfig, RetainCoproc, RetainStore};
 use std::sync::Arc;
 use std::time::Duration;
 use telemetry::Metrics;
 use tokio_util::sync::CancellationToken;
-
-/// Upper bound for the size of an MQTT packet.
-const PACKET_MAX: u32 = 256 << 20;
 
 /// Stores of a node, and the queues through which the stores notify the node, for example of a will that has to be
 /// published.
@@ -126,13 +124,13 @@ fn retained_cache_bytes(config: &NodeConfig) -> usize {
 
 fn kv_config(config: &NodeConfig, is_in_cluster: bool) -> KvConfig {
     // A command has a message and the list of its receivers.
-    let command_with = |message_bytes: u32| message_bytes as usize + (2 << 20);
+    let command_with = |message_bytes: usize| message_bytes + (2 << 20);
     // A tenant, a backup or an import can have larger messages than `tenantSettings` allows.
-    let largest = if is_in_cluster { PACKET_BETWEEN_NODES } else { PACKET_MAX };
+    let largest = if is_in_cluster { PACKET_BETWEEN_NODES as usize } else { MAX_PACKET_SIZE };
     let engine_bytes = limits::engine_bytes_max(config.state_store.engine_memory_bytes);
     KvConfig {
         command_bytes: command_with(largest),
-        queue_bytes: (8 << 20).max(4 * command_with(config.tenant.max_packet_size())),
+        queue_bytes: (8 << 20).max(4 * command_with(config.tenant.max_packet_size() as usize)),
         data_dir: config.data_dir.clone(),
         refuse_percent: u8::try_from(config.state_store.disk_refuse_percent).unwrap_or(100),
         durability: config.state_store.durability,

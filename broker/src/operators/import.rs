@@ -22,9 +22,6 @@ use std::num::{NonZeroU16, NonZeroU32};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Largest packet in a request. The broker refuses large messages by their payload.
-const PACKET_MAX: u32 = 64 << 20;
-
 /// Time after which a request ends although routes are missing. The next request continues.
 const ROUTES_WITHIN: Duration = Duration::from_secs(5);
 
@@ -36,7 +33,8 @@ fn valid<T>(found: Option<T>, what: &str) -> Result<T, AskError> {
 /// Decodes a packet in base64. `role` is the side that receives such a packet.
 fn packet(text: &str, role: Role) -> Result<Packet, AskError> {
     let bytes = Base64::decode_vec(text).ok();
-    let mut decoder = Decoder::new(role, PACKET_MAX);
+    // Large messages are left out later, by their payload.
+    let mut decoder = Decoder::new(role, u32::MAX);
     decoder.set_version(Version::V5);
     let decoded = bytes.and_then(|bytes| decoder.decode(&mut BytesMut::from(&bytes[..])).ok().flatten());
     valid(decoded, "a packet in the import")

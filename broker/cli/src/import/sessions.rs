@@ -16,8 +16,6 @@ use std::time::{Duration, Instant};
 
 /// Size at which a request is sent. A single message may be larger.
 const PART_BYTES: usize = 256 << 10;
-/// Size of the largest packet that fits into a request of 64 MiB, in base64 and after other data.
-const PACKET_BYTES: usize = 47 << 20;
 /// Number of messages, subscriptions and sessions at which a request is sent.
 const PART_ITEMS: usize = 2000;
 /// Time between two lines about the progress.
@@ -163,9 +161,12 @@ impl<'a> Sender<'a> {
         }
         let expiry = (stored.expires_at > 0).then(|| u32::try_from(left).unwrap_or(u32::MAX));
         let packet = publish_packet(stored, qos, retain, packet_id, identifier, expiry);
-        let Some(what) = flaw(&packet, &stored.topic) else { return Some(Base64::encode_string(&packet)) };
+        // An invalid packet would make the node refuse the whole request.
+        if check(&packet, Role::Client).is_some() && !has_discouraged_characters(&stored.topic) {
+            return Some(Base64::encode_string(&packet));
+        }
         self.left_out += 1;
-        output::warn(format_args!("left out {what} with the topic {:?}", stored.topic));
+        output::warn(format_args!("left out an invalid message with the topic {:?}", stored.topic));
         None
     }
 
@@ -274,14 +275,6 @@ fn check_deletions(known: &mut Option<Vec<String>>, latest: Option<Vec<String>>)
     }
     *known = Some(latest);
     Ok(())
-}
-
-/// Describes a PUBLISH packet that would make the node refuse its whole request.
-fn flaw(packet: &[u8], topic: &str) -> Option<&'static str> {
-    if packet.len() > PACKET_BYTES {
-        return Some("a message of more than 47 MiB");
-    }
-    (check(packet, Role::Client).is_none() || has_discouraged_characters(topic)).then_some("an invalid message")
 }
 
 /// Returns the session at the end of a part, to which more is added. Adds it if the part has just begun.
@@ -449,16 +442,6 @@ mod tests {
         for invalid in [&b"\x08\0\0"[..], b"\x08\0\x01#", b"\x01\x02"] {
             assert_eq!(valid_properties(&[user, invalid, response].concat()), [user, response].concat());
         }
-    }
-
-    #[test]
-    fn a_message_that_fits_into_no_request_is_left_out() {
-        let flaw_of = |bytes| {
-            let (topic, payload) = ("firmware".to_owned(), vec![0; bytes]);
-            let stored = Stored { topic, payload, qos: 1, retain: true, properties: Vec::new(), expires_at: 0 };
-            flaw(&publish_packet(&stored, 1, true, 1, 0, None), &stored.topic)
-        };
-        assert_eq!([46 << 20, 48 << 20].map(flaw_of), [None, Some("a message of more than 47 MiB")]);
     }
 
     #[test]

@@ -12,13 +12,14 @@ use axum::extract::{Extension, State};
 use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
 use futures_util::stream::poll_fn;
+use mqtt_codec::MAX_PACKET_SIZE;
 use schemars::JsonSchema;
 use serde::Deserialize;
 use std::sync::Arc;
 use telemetry::{LongResponse, audit};
 
 /// Maximum size of the records in one request of a restore: the largest message of MQTT, and other records before it.
-const RECORDS_MAX: usize = 260 << 20;
+const RECORDS_MAX: usize = MAX_PACKET_SIZE + (4 << 20);
 
 pub(super) fn routes() -> [Route; 6] {
     use Role::{Administer, View};

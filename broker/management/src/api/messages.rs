@@ -5,18 +5,24 @@ use super::{AUDIT, Management, Role};
 use crate::ask;
 use crate::model::{ForeignData, ImportResult, Publish};
 use crate::{Problem, messages};
+use mqtt_codec::MAX_PACKET_SIZE;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use telemetry::{Caller, audit};
 use tracing::info;
 
+/// Maximum size of a part of an import: the largest message of MQTT in base64, and other data before it.
+const PART_MAX: usize = MAX_PACKET_SIZE / 3 * 4 + (4 << 20);
+
 pub(super) fn routes() -> [Route; 5] {
     use Role::{Administer, Operate, View};
     [
         // The node checks the token itself, and knows whether the message needs a quorum.
         Route::new(POST, "/publish", Operate, "Publishes a message").take(publish).checks_token(),
-        Route::new(POST, "/import", Administer, "Adds sessions and retained messages of another broker").take(import),
+        Route::new(POST, "/import", Administer, "Adds sessions and retained messages of another broker")
+            .take(import)
+            .with_body_max(PART_MAX),
         Route::new(GET, "/subscriptions", View, "Lists the clients that would receive a message")
             .read(async |management, OfTopic { topic }| messages::receivers(&*management.cluster, topic).await),
         Route::new(GET, "/retained", View, "Lists retained messages")
