@@ -1033,7 +1033,7 @@ fn a_cluster_restores_the_backup_of_a_single_node_except_for_messages_that_it_ca
     let (net, scratch) = (Net::loopback(3), TempDir::new()?);
     let file = scratch.path().join("single.backup").display().to_string();
     let single = Node::start_default()?;
-    run(&single, &["tenant", "set", "default", "MaxUserPayloadBytes=70000000"])?;
+    run(&single, &["tenant", "set", "default", "MaxUserPayloadBytes=70000000", "SessionInboxBytes=80000000"])?;
     let mut archive = persistent(single.mqtt(), "archive")?;
     archive.subscribe("camera/+", 1)?;
     archive.disconnect()?;
