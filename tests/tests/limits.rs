@@ -162,6 +162,34 @@ fn queues_of_clean_sessions_share_the_memory_of_the_node() -> io::Result<()> {
 }
 
 #[test]
+fn stalled_clean_sessions_leave_memory_for_the_bursts_of_others() -> io::Result<()> {
+    const STALLED: u32 = 10;
+    const MEMORY: u32 = 16 << 20;
+    let memory = format!("mqttServiceConfig.server.maxOutBoundBufferBytes={MEMORY}");
+    let node = node(&["SendingMaximum=1", &memory])?;
+    let mut publisher = Client::connect(node.mqtt(), &Connect::clean(Level::V5, "publisher"))?;
+    let mut stall = |name: &str, count: u32| -> io::Result<Client> {
+        let mut client = Client::connect(node.mqtt(), &Connect::clean(Level::V5, name))?;
+        client.subscribe(name, 1)?;
+        client.be_silent();
+        (0..count).try_for_each(|_| publisher.publish(name, &"x".repeat(20_000), 1, false).map(drop))?;
+        Ok(client)
+    };
+    // Each of them would keep half of what the earlier ones have left.
+    let counts = (0..STALLED).map(|number| 3 + (400 >> number));
+    let _stalled =
+        counts.enumerate().map(|(it, count)| stall(&it.to_string(), count)).collect::<io::Result<Vec<_>>>()?;
+    wait_until("the longest queues have shrunk", LIMIT, || Ok(dropped(&node, "queue_full")? >= 100.0))?;
+    let mut late = stall("late", 20)?;
+    for _ in 0..20 {
+        let mut ack = Vec::new();
+        wire::ack(&mut ack, AckKind::PubAck, late.message()?.packet_id);
+        late.send(&ack)?;
+    }
+    Ok(())
+}
+
+#[test]
 fn a_full_inbox_does_what_its_policy_says_and_counts_it() -> io::Result<()> {
     const SIZE: u32 = 5;
     const SENT: u32 = 12;

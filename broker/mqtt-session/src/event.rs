@@ -31,13 +31,9 @@ pub enum Event {
     /// A message for the client arrived that is not queued in a stored session. Its QoS is 0, or the client's session
     /// is not stored.
     Deliver(Delivery),
-    /// Like [`Event::Deliver`], with a further limit for the queue.
-    DeliverWithin {
-        /// Message for the client.
-        delivery: Delivery,
-        /// Maximum of [`crate::Session::queue_memory`]. Beyond it, the queue is full.
-        memory: usize,
-    },
+    /// The node is short of memory. The session drops queued messages, as from a full queue, until
+    /// [`crate::Session::queue_memory`] is at most this number of bytes, or only one message is left.
+    TrimQueue(usize),
     /// New messages were queued in the client's stored session. The session can read them with
     /// [`crate::Action::Fetch`].
     Queued,

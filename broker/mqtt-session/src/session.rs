@@ -199,11 +199,11 @@ impl Session {
         let result = match event {
             Event::Packet(packet) => self.packet(now, wall, packet, out),
             Event::Deliver(delivery) => {
-                self.deliver(wall, delivery, usize::MAX, out);
+                self.deliver(wall, delivery, out);
                 Ok(())
             }
-            Event::DeliverWithin { delivery, memory } => {
-                self.deliver(wall, delivery, memory, out);
+            Event::TrimQueue(memory) => {
+                self.trim_queue(memory, out);
                 Ok(())
             }
             Event::PublishDone(op, outcome) => self.publish_done(op, outcome, out),

@@ -56,11 +56,20 @@ impl OutputShare {
         bytes <= GUARANTEED || bytes <= self.all.max.saturating_sub(self.all.used())
     }
 
-    /// Returns the limit for a queue that would need `bytes` of memory: what is still free, as in
-    /// [`Self::has_room`]. Returns `None` for a short queue, which is neither limited nor counted.
+    /// Returns whether a queue of `bytes` counts against the budget. A short one is neither limited nor counted.
+    pub(crate) fn is_long_queue(bytes: usize) -> bool {
+        bytes > GUARANTEED
+    }
+
+    /// Returns the size to which a queue of `bytes` must shrink, if it is larger than the memory that is still free, as
+    /// in [`Self::has_room`]. What it drops becomes free, so the two meet halfway.
     pub(crate) fn queue_limit(&self, bytes: usize) -> Option<usize> {
-        let free = || self.all.max.saturating_sub(self.all.queued.load(Ordering::Relaxed));
-        (bytes > GUARANTEED).then(|| free().max(GUARANTEED))
+        let free = Self::is_long_queue(bytes).then(|| self.free_for_queues())?;
+        (bytes > free).then(|| bytes.midpoint(free).max(GUARANTEED))
+    }
+
+    fn free_for_queues(&self) -> usize {
+        self.all.max.saturating_sub(self.all.queued.load(Ordering::Relaxed))
     }
 
     /// Sets the length of the client's queue. Its messages are counted by [`Self::counted_copy`].
@@ -137,7 +146,6 @@ mod tests {
     #[test]
     fn a_queued_message_is_counted_until_its_last_holder_drops_it() {
         let mut share = OutputShare::new(OutputMemory::new(1_000_000));
-        let free = |share: &OutputShare| share.queue_limit(usize::MAX).unwrap();
         for payload in [vec![], vec![0; 300_000]] {
             let message = Message {
                 topic: base_types::TopicName::new("a").unwrap(),
@@ -149,10 +157,10 @@ mod tests {
                 publisher: None,
             };
             let copy = share.counted_copy(&message).clone();
-            assert_eq!((&copy, free(&share)), (&message, 1_000_000 - queued_memory(&message)));
+            assert_eq!((&copy, share.free_for_queues()), (&message, 1_000_000 - queued_memory(&message)));
         }
         share.set(1_000_000);
-        assert_eq!(free(&share), 1_000_000, "neither dropped messages nor unsent output limit a queue");
+        assert_eq!(share.free_for_queues(), 1_000_000, "neither dropped messages nor unsent output limit a queue");
     }
 
     #[test]

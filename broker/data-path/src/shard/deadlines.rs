@@ -3,6 +3,7 @@
 use super::Shard;
 use super::connection::{Conn, Phase};
 use super::isolation::isolate;
+use crate::machine::output::OutputShare;
 use crate::records::counters;
 use crate::records::refusals::Reason;
 use inbox_api::WillFate;
@@ -14,6 +15,9 @@ use std::time::{Duration, Instant};
 
 /// Time after which a client that reads nothing of its output is disconnected.
 const STUCK_AFTER: Duration = Duration::from_secs(60);
+
+/// Time between two checks of a long queue. Its share shrinks as other queues grow, even if it gets no more messages.
+const TRIM_EVERY: Duration = Duration::from_millis(250);
 
 impl Conn {
     /// Returns the next deadline of the MQTT session, for example for the client's CONNECT, for its answer to an AUTH,
@@ -36,14 +40,15 @@ impl Conn {
     }
 
     /// Returns the earliest time at which something is due for this connection: a deadline of the client, the end of
-    /// its login, the end of a pause by a bandwidth limit, or a WebSocket ping. The deadline for the rest of an
-    /// incomplete packet has a timer of its own, see [`super::read::Input::next_packet_timer`].
+    /// its login, the end of a pause by a bandwidth limit, a WebSocket ping, or the check of a long queue. The deadline
+    /// for the rest of an incomplete packet has a timer of its own, see [`super::read::Input::next_packet_timer`].
     fn deadline(&self, now: Instant) -> Option<Instant> {
         let reading = self.input.throttle.next_start(now);
         let writing = if self.output.outbox.is_empty() { None } else { self.output.throttle.next_start(now) };
         let ping = self.output.ping_due.filter(|_| self.is_open());
         let login = self.identity.valid_until.filter(|_| self.is_open());
-        [self.session_deadline(), login, self.stuck_at(), reading, writing, ping].into_iter().flatten().min()
+        let trim = OutputShare::is_long_queue(self.session.queue_memory()).then(|| now + TRIM_EVERY);
+        [self.session_deadline(), login, self.stuck_at(), reading, writing, ping, trim].into_iter().flatten().min()
     }
 
     /// Returns when the client has taken too long to read its output, or the connection too long to end.
@@ -107,6 +112,7 @@ impl Shard {
             self.dispatch_to(conn, Event::Timeout);
         }
         let mut conn_ref = conn.borrow_mut();
+        self.trim_queue(&mut conn_ref, self.moment());
         conn_ref.wake_if_throttled();
         self.schedule(&mut conn_ref, now);
     }

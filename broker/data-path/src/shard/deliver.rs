@@ -11,7 +11,7 @@ use crate::records::counters;
 use base_types::{Message, PacketId, QoS, WallMs};
 use bytes::{Bytes, BytesMut};
 use mqtt_codec::{PublishParts, Version};
-use mqtt_session::{Alias, Delivery, queued_memory};
+use mqtt_session::{Alias, Delivery, Event, queued_memory};
 use std::cell::RefCell;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -163,14 +163,13 @@ impl Shard {
         if message.retain {
             conn_ref.discard_older_retained(&message.topic);
         }
-        let (mut message, limit) = if conn_ref.session.would_queue(target.qos, &message.topic) {
-            let memory = &conn_ref.output.memory;
-            match memory.queue_limit(conn_ref.session.queue_memory() + queued_memory(message)) {
-                None => (frames.detached(message), None),
-                limit => (frames.counted(message, memory), limit),
-            }
+        let is_queued = conn_ref.session.would_queue(target.qos, &message.topic);
+        let mut message = if !is_queued {
+            Arc::clone(message)
+        } else if OutputShare::is_long_queue(conn_ref.session.queue_memory() + queued_memory(message)) {
+            frames.counted(message, &conn_ref.output.memory)
         } else {
-            (Arc::clone(message), None)
+            frames.detached(message)
         };
         if let Some(group) = target.group {
             // Another subscription of the client may get the same message.
@@ -189,11 +188,22 @@ impl Shard {
                 false => target.identifiers.into_vec(),
             },
         };
-        self.handle_delivery(&mut conn_ref, at, delivery, limit, frames);
+        self.handle_delivery(&mut conn_ref, at, delivery, frames);
+        if is_queued {
+            self.trim_queue(&mut conn_ref, at);
+        }
         if conn_ref.output.fills_a_write() {
             self.write(&mut conn_ref, at.now);
         }
         self.mark_dirty(conn, &mut conn_ref);
+    }
+
+    /// Makes the queue of a clean session give up what exceeds its share of the node's memory.
+    pub(super) fn trim_queue(self: &Rc<Self>, conn: &mut Conn, at: Moment) {
+        if let Some(limit) = conn.output.memory.queue_limit(conn.session.queue_memory()) {
+            self.handle(conn, at, Event::TrimQueue(limit), &mut Vec::new());
+            conn.output.memory.set_queue_length(conn.session.queue_length());
+        }
     }
 
     /// Delivers a message to connected clients of this node: to those of this shard (thread) at once, and to those of

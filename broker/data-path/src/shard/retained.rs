@@ -370,7 +370,7 @@ impl Shard {
         }
         let subscription_identifiers = options.identifier.into_iter().collect();
         let delivery = Delivery { message, qos, retain: true, subscription_identifiers };
-        self.handle_delivery(conn, at, delivery, None, &mut Frames::new(1));
+        self.handle_delivery(conn, at, delivery, &mut Frames::new(1));
     }
 
     /// Returns whether a persistent session gets a retained message through its stored queue, like the messages that

@@ -31,22 +31,17 @@ impl Shard {
         self.actions.borrow_mut().push(actions);
     }
 
-    /// Passes a message to the session of a receiver. `limit` is the memory that the node has left for its queue.
-    /// `frames` contains the encoded PUBLISH that several receivers share.
+    /// Passes a message to the session of a receiver. `frames` contains the encoded PUBLISH that several receivers
+    /// share.
     pub(super) fn handle_delivery(
         self: &Rc<Self>,
         conn: &mut Conn,
         at: Moment,
         delivery: Delivery,
-        limit: Option<usize>,
         frames: &mut Frames,
     ) {
         let mut actions = self.actions.borrow_mut().pop().unwrap_or_default();
-        let event = match limit {
-            None => Event::Deliver(delivery),
-            Some(memory) => Event::DeliverWithin { delivery, memory },
-        };
-        conn.session.handle(at.now, at.wall, event, &mut actions);
+        conn.session.handle(at.now, at.wall, Event::Deliver(delivery), &mut actions);
         // Most messages lead to a single PUBLISH, which needs no loop over the actions.
         if let [Action::Deliver { .. }] = actions[..]
             && let Some(Action::Deliver { delivery, packet_id, dup, alias }) = actions.pop()

@@ -18,10 +18,16 @@ impl InboxLink {
     }
 }
 
+fn report_overflow(count: u64, out: &mut Vec<Action>) {
+    if count > 0 {
+        out.push(Action::Dropped { cause: DropReason::QueueFull, count });
+    }
+}
+
 impl Session {
     /// Handles a message that was not queued in a stored session. If the client's session is stored, the message is
     /// sent with QoS 0, because only messages from the stored queue can have QoS 1 or 2.
-    pub(crate) fn deliver(&mut self, wall: WallMs, mut delivery: Delivery, memory: usize, out: &mut Vec<Action>) {
+    pub(crate) fn deliver(&mut self, wall: WallMs, mut delivery: Delivery, out: &mut Vec<Action>) {
         if !matches!(self.phase, Phase::Connected) {
             return;
         }
@@ -35,11 +41,13 @@ impl Session {
         if !self.must_queue(delivery.qos, &delivery.message.topic) {
             self.send_live(delivery, out);
         } else {
-            let dropped = self.queue.push(delivery, &self.settings, memory);
-            if dropped > 0 {
-                out.push(Action::Dropped { cause: DropReason::QueueFull, count: dropped });
-            }
+            report_overflow(self.queue.push(delivery, &self.settings), out);
         }
+    }
+
+    /// Handles [`Event::TrimQueue`](crate::Event::TrimQueue).
+    pub(crate) fn trim_queue(&mut self, memory: usize, out: &mut Vec<Action>) {
+        report_overflow(self.queue.trim(memory, self.settings.session_inbox_full), out);
     }
 
     /// Returns whether a message that was not queued in a stored session must wait in memory. A QoS 0 message waits

@@ -76,10 +76,10 @@ impl LiveQueue {
     }
 
     /// Adds a message and returns how many messages were dropped because the queue is full. The new message may be one
-    /// of them. `memory` is a limit for [`Self::memory`].
-    pub(crate) fn push(&mut self, delivery: Delivery, settings: &Settings, memory: usize) -> u64 {
+    /// of them.
+    pub(crate) fn push(&mut self, delivery: Delivery, settings: &Settings) -> u64 {
         let mut dropped = 0;
-        while !self.has_room(&delivery, settings, memory) {
+        while !self.has_room(&delivery, settings) {
             match settings.session_inbox_full {
                 // `Reject` can't report an error here, because the publisher's acknowledgement does not wait for
                 // sessions that are not stored. They may be on other threads and nodes.
@@ -94,6 +94,19 @@ impl LiveQueue {
         dropped
     }
 
+    /// Drops messages until [`Self::memory`] is at most `memory` or one is left, and returns how many were dropped.
+    pub(crate) fn trim(&mut self, memory: usize, policy: FullPolicy) -> u64 {
+        let before = self.len();
+        while self.len() > 1 && self.memory() > memory {
+            let dropped = match policy {
+                FullPolicy::DropNewest | FullPolicy::Reject => self.waiting.pop_back(),
+                FullPolicy::DropOldest => self.waiting.pop_front(),
+            };
+            dropped.iter().for_each(|delivery| self.forget(delivery));
+        }
+        (before - self.len()) as u64
+    }
+
     fn append(&mut self, delivery: Delivery) {
         if self.index.is_none() && self.waiting.len() >= INDEX_FROM {
             let index = self.index.insert(Box::default());
@@ -106,11 +119,10 @@ impl LiveQueue {
         self.waiting.push_back(delivery);
     }
 
-    fn has_room(&self, delivery: &Delivery, settings: &Settings, memory: usize) -> bool {
+    fn has_room(&self, delivery: &Delivery, settings: &Settings) -> bool {
         self.waiting.is_empty()
             || (self.waiting.len() < settings.session_inbox_size as usize
-                && self.bytes.saturating_add(cost(delivery)) <= settings.session_inbox_bytes
-                && self.memory() + queued_memory(&delivery.message) <= memory)
+                && self.bytes.saturating_add(cost(delivery)) <= settings.session_inbox_bytes)
     }
 
     pub(crate) fn take(&mut self) -> Vec<Delivery> {
@@ -127,14 +139,19 @@ impl LiveQueue {
 
     pub(crate) fn pop(&mut self) -> Option<Delivery> {
         let delivery = self.waiting.pop_front()?;
-        self.bytes = self.bytes.saturating_sub(cost(&delivery));
+        self.forget(&delivery);
+        Some(delivery)
+    }
+
+    /// Accounts for a message that has left the queue.
+    fn forget(&mut self, delivery: &Delivery) {
+        self.bytes = self.bytes.saturating_sub(cost(delivery));
         if self.waiting.is_empty() {
             // The memory of the empty queue is released, so that an idle session needs none.
             *self = Self::default();
         } else if let Some(index) = &mut self.index {
             index.remove(&delivery.message.topic);
         }
-        Some(delivery)
     }
 }
 
@@ -175,7 +192,7 @@ mod tests {
                 publisher: None,
             };
             let delivery = Delivery { message: message.into(), qos, retain, subscription_identifiers: Vec::new() };
-            queue.push(delivery, &settings, usize::MAX);
+            queue.push(delivery, &settings);
         }
         let first = |queue: &LiveQueue| (0..2 * INDEX_FROM).position(|number| queue.has(&topic(number)));
         assert_eq!(first(&queue), Some(INDEX_FROM));
@@ -183,7 +200,10 @@ mod tests {
         assert_eq!(first(&queue), Some(INDEX_FROM));
         queue.remove_denied(|it| *it != topic(INDEX_FROM));
         assert_eq!(first(&queue), Some(INDEX_FROM + 1));
-        while queue.pop().is_some() {}
+        assert_eq!(queue.trim(queue.memory() - 1, FullPolicy::DropOldest), 1);
+        assert_eq!(queue.trim(0, FullPolicy::DropNewest), 2 * INDEX_FROM as u64 - 4);
+        assert!(first(&queue) == Some(INDEX_FROM + 1) && !queue.has(&topic(INDEX_FROM + 2)));
+        queue.pop();
         assert_eq!(first(&queue), None);
     }
 
