@@ -416,7 +416,7 @@ impl Access {
         let (mut why, mut of_other_key) = (None, None);
         for (index, (_, provider)) in self.providers.iter().enumerate().skip(first) {
             if of_other_key.is_some() && !provider.checks_signatures() {
-                continue;
+                break;
             }
             match provider.login(info).await {
                 Answer::NotMine(reason) => why = why.or(reason),
@@ -425,7 +425,7 @@ impl Access {
                     return self.login_from(&named, index + 1).await;
                 }
                 Answer::Continue(data) => return Decision::Continue(data),
-                // While a key is replaced, a later provider has the other one.
+                // While a key is replaced, the next provider has the other one.
                 Answer::Refuse(refusal) if is_of_other_key(refusal) => of_other_key = of_other_key.or(Some(refusal)),
                 Answer::Refuse(refusal) => return Decision::Refuse(refusal),
                 Answer::Accept(grant) if first > 0 && !is_for_named(&grant, info) => {

@@ -329,9 +329,10 @@ async fn the_provider_with_the_key_of_a_token_decides() {
             Answer::Refuse(Refusal::BadCredentials)
         }
     }
-    async fn refusal(providers: [(Value, &str); 2]) -> Option<Refusal> {
+    async fn refusal(providers: [(Value, &str); 2], passwords_at: usize) -> Option<Refusal> {
         let [(first, _first_file), (second, _second_file)] = providers.map(|(options, secret)| jwt(options, secret));
-        let providers = [Arc::new(first) as _, Arc::new(Passwords) as _, Arc::new(second) as _];
+        let mut providers: Vec<Arc<dyn Provider>> = vec![Arc::new(first), Arc::new(second)];
+        providers.insert(passwords_at, Arc::new(Passwords));
         let access = Access::open(AccessConfig::default()).unwrap().with_providers(providers);
         match access.login(&info(&with_secret(&json!({ "sub": "ann", "aud": "broker" })))).await {
             Decision::Accept(..) => None,
@@ -341,8 +342,10 @@ async fn the_provider_with_the_key_of_a_token_decides() {
     }
     let (other, strict) = (SECRET.to_uppercase(), json!({ "audience": "another" }));
     let wrong_audience = Some(Refusal::Invalid("the token is for another audience"));
-    assert_eq!(refusal([(json!({}), &other), (json!({}), SECRET)]).await, None);
-    assert_eq!(refusal([(json!({}), &other), (json!({}), &other)]).await, Some(WRONG_SIGNATURE));
-    assert_eq!(refusal([(json!({}), &other), (strict.clone(), SECRET)]).await, wrong_audience);
-    assert_eq!(refusal([(strict, SECRET), (json!({}), SECRET)]).await, wrong_audience);
+    assert_eq!(refusal([(json!({}), &other), (json!({}), SECRET)], 2).await, None);
+    // A provider in between, such as `certificate`, may have conditions for the later ones.
+    assert_eq!(refusal([(json!({}), &other), (json!({}), SECRET)], 1).await, Some(WRONG_SIGNATURE));
+    assert_eq!(refusal([(json!({}), &other), (json!({}), &other)], 2).await, Some(WRONG_SIGNATURE));
+    assert_eq!(refusal([(json!({}), &other), (strict.clone(), SECRET)], 2).await, wrong_audience);
+    assert_eq!(refusal([(strict, SECRET), (json!({}), SECRET)], 2).await, wrong_audience);
 }
