@@ -129,6 +129,7 @@ fn database(settings: &Section<'_>) -> Option<PathBuf> {
 /// Imports the settings that hold for the whole broker.
 fn broker(settings: &Section<'_>, file: &mut NodeFile) -> Result<(), String> {
     const PACKET_MAX: u64 = 268_435_455;
+    const HEADER_ROOM: u64 = 64 << 10;
     if let Some(setting) = settings.find("clientid_prefixes") {
         return Err(setting.refusal(
             "Hermod would accept all client ids. Remove this line, and write a rule with `allow: connect` and `clients` \
@@ -138,8 +139,10 @@ fn broker(settings: &Section<'_>, file: &mut NodeFile) -> Result<(), String> {
     // In Mosquitto, 0 often means that there is no limit.
     let limit =
         |name, max: u64| settings.take_number(name).map(|number| if number == 0 { max } else { number.min(max) });
-    // Hermod limits the whole packet, so the topic and the properties need room.
-    let of_payload = limit("message_size_limit", PACKET_MAX - 1024).map(|bytes| bytes + 1024);
+    let of_payload = limit("message_size_limit", PACKET_MAX - HEADER_ROOM).map(|bytes| bytes + HEADER_ROOM);
+    if let Some(setting) = settings.find("message_size_limit").filter(|_| of_payload < Some(PACKET_MAX)) {
+        setting.warn("raised by 64 KiB, because Hermod limits whole packets, including properties and SUBSCRIBE");
+    }
     let expiry = settings.find("persistent_client_expiration").map(|setting| {
         seconds(setting.take()).ok_or_else(|| setting.refusal("the time must be a number with s, h, d, w, m or y"))
     });
@@ -169,6 +172,8 @@ fn broker(settings: &Section<'_>, file: &mut NodeFile) -> Result<(), String> {
     ] {
         file.set_some(&format!("tenantSettings.{key}"), number);
     }
+    // Mosquitto forwards any payload, whatever its Payload Format Indicator says.
+    file.set("tenantSettings.PayloadFormatValidationEnabled", false);
     file.set_some("tenantSettings.RetainEnabled", settings.take_flag("retain_available"));
     let connections = settings.take_number("global_max_connections").filter(|count| *count > 0);
     file.set_some("mqttServiceConfig.server.maxConnections", connections);

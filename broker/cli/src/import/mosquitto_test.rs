@@ -66,6 +66,13 @@ fn listeners_files_and_limits_have_their_counterparts() {
 }
 
 #[test]
+fn a_payload_limit_leaves_room_for_other_parts_of_packets() {
+    let (file, notes) = import("listener 1883\nallow_anonymous true\nmessage_size_limit 512\n", None).unwrap();
+    assert!(file.contains("MaxUserPayloadBytes: 66048\n"), "{file}");
+    assert!(notes.iter().any(|note| note.contains("raised by 64 KiB")), "{notes:?}");
+}
+
+#[test]
 fn a_queue_holds_as_much_as_in_mosquitto_and_no_less_than_by_default() {
     for (limits, wanted) in [
         ("", "tenantSettings:\n  SessionInboxBytes: 9223372036854775807\n"),
@@ -210,6 +217,7 @@ fn each_listener_keeps_its_own_files() {
     let wanted = "tenantSettings:
   SessionInboxBytes: 9223372036854775807
   MaxSessionExpirySeconds: 4294967295
+  PayloadFormatValidationEnabled: false
 mqttServiceConfig:
   server:
     tcpListener:
