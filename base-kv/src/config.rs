@@ -27,6 +27,9 @@ pub struct KvConfig {
     pub queue_bytes: usize,
     /// Maximum size of a command, in bytes. Default 4 MiB.
     pub command_bytes: usize,
+    /// Size of the largest value that fits into each command that may move it, in bytes. If it is lower than in the
+    /// last run, the host refuses to open a directory with larger values. Default 3 MiB.
+    pub value_bytes: usize,
     /// Maximum number of commands in one log entry. Default 4,096.
     pub entry_commands: usize,
     /// Size at which a log entry takes no further commands, in bytes. Default 1 MiB.
@@ -131,6 +134,7 @@ impl Default for KvConfig {
             queue_commands: 65_536,
             queue_bytes: 8 << 20,
             command_bytes: 4 << 20,
+            value_bytes: 3 << 20,
             entry_commands: 4_096,
             entry_bytes: 1 << 20,
             entries_in_flight: 2,

@@ -77,7 +77,7 @@ fn a_node_joins_no_cluster_with_a_message_that_it_cannot_replicate() -> io::Resu
     let directory = TempDir::new()?;
     let alone = || NodeSetup { data_dir: Some(directory.path().join("data")), ..NodeSetup::default() };
     let mut node = Node::start(NodeSetup { arguments: vec!["-DMaxUserPayloadBytes=30000000".to_owned()], ..alone() })?;
-    let (camera, video) = (Connect::clean(Level::V5, "camera"), "x".repeat(20 << 20));
+    let (camera, video) = (Connect::clean(Level::V5, "camera"), "x".repeat(13 << 20));
     assert!(Client::connect(node.mqtt(), &camera)?.publish("video", &video, 1, true)? < 0x80);
     node.daemon().terminate(Duration::from_secs(300))?;
     let top = format!("clusterConfig: {{ host: 127.0.0.1, port: {} }}\n", free_port()?);
@@ -86,6 +86,23 @@ fn a_node_joins_no_cluster_with_a_message_that_it_cannot_replicate() -> io::Resu
         assert!(told.as_ref().is_some_and(|told| told.contains("too large to be replicated")), "{told:?}");
     }
     let node = Node::start(alone())?;
+    let mut viewer = Client::connect(node.mqtt(), &camera)?;
+    viewer.subscribe("video", 1)?;
+    assert_eq!(viewer.message()?.payload.len(), video.len());
+    Ok(())
+}
+
+#[test]
+fn a_node_joins_a_cluster_with_the_largest_message_that_a_cluster_accepts() -> io::Result<()> {
+    let directory = TempDir::new()?;
+    let alone = || NodeSetup { data_dir: Some(directory.path().join("data")), ..NodeSetup::default() };
+    let mut node = Node::start(NodeSetup { arguments: vec!["-DMaxUserPayloadBytes=12582912".to_owned()], ..alone() })?;
+    let (camera, video) = (Connect::clean(Level::V5, "camera"), "x".repeat((12 << 20) - 20));
+    assert!(Client::connect(node.mqtt(), &camera)?.publish("video", &video, 1, true)? < 0x80);
+    node.daemon().terminate(Duration::from_secs(300))?;
+    let port = free_port()?;
+    let top = format!("clusterConfig: {{ host: 127.0.0.1, port: {port}, seedEndpoints: '127.0.0.1:{port}' }}\n");
+    let node = Node::start(NodeSetup { top, ..alone() })?;
     let mut viewer = Client::connect(node.mqtt(), &camera)?;
     viewer.subscribe("video", 1)?;
     assert_eq!(viewer.message()?.payload.len(), video.len());

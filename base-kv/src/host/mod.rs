@@ -101,8 +101,8 @@ const RUNS: u8 = 3;
 const SHUT_DOWN: u8 = 4;
 /// Key of the node's term, with the state of its region machine.
 const TERM: u8 = 5;
-/// Key of [`KvConfig::command_bytes`] in the last run.
-const COMMAND_BYTES: u8 = 6;
+/// Key of [`KvConfig::value_bytes`] in the last run.
+const VALUE_BYTES: u8 = 6;
 
 /// The storage engines and services that a host uses.
 pub(crate) struct HostParts {
@@ -171,8 +171,8 @@ impl Host {
             Some(store) => store,
             None => random()?,
         };
-        let command_bytes = config.command_bytes as u64;
-        if number(COMMAND_BYTES)?.is_some_and(|before| before > command_bytes) {
+        let value_bytes = config.value_bytes as u64;
+        if number(VALUE_BYTES)?.is_some_and(|before| before > value_bytes) {
             oversized::refuse(&config, [&*log, &*data])?;
         }
         let runs = number(RUNS)?;
@@ -181,7 +181,7 @@ impl Host {
         log.write(Sync::Now, &mut |batch| {
             batch.put(&global_key(STORE), &store.to_be_bytes());
             batch.put(&global_key(RUNS), &run.to_be_bytes());
-            batch.put(&global_key(COMMAND_BYTES), &command_bytes.to_be_bytes());
+            batch.put(&global_key(VALUE_BYTES), &value_bytes.to_be_bytes());
         })?;
         let (records, terms) = (read_records(&*log, store)?, term::Terms::read(&*log)?);
         let next = records.iter().map(|record| record.counter + 1).max().unwrap_or(1).max(number(NEXT)?.unwrap_or(1));

@@ -1,18 +1,17 @@
-//! Finds data that was stored under a higher [`KvConfig::command_bytes`]. A single node may allow commands that fit into
-//! no request to another node. Its range would stop at such a log entry once it has other voters.
+//! Finds data that was stored under a higher [`KvConfig::value_bytes`]. A single node may allow values that fit into no
+//! request to another node. Its range would stop at such a log entry once it has other voters, and no command could
+//! move such a value.
 
 use crate::engine::Engine;
 use crate::{KvConfig, OpenError};
 use base_kv_api::Visit;
 use tracing::info;
 
-/// Number of bytes by which a log entry or a value may exceed its command.
-const FRAMING: usize = 1 << 20;
-
-/// Reads all log entries and values, and fails if one is larger than a command may be. Blocks.
+/// Reads all log entries and values, and fails if one is too large. The log may have values that are not applied yet.
+/// Blocks.
 pub(super) fn refuse(config: &KvConfig, engines: [&dyn Engine; 2]) -> Result<(), OpenError> {
     info!("checking once that all stored data is small enough to be replicated");
-    let limit = config.command_bytes.saturating_add(FRAMING);
+    let limit = config.value_bytes;
     for engine in engines {
         let mut bytes = 0;
         engine.scan(&[0][..]..&[0xff][..], &mut |_, value| {

@@ -49,7 +49,7 @@ pub use config::{
 };
 pub use error::{Refused, Violation, Warning};
 pub use listener::{Listener, ListenerAuth, ListenerKind, Listeners, ProxyProtocol, ProxyProtocolMode, SslConfig};
-pub use load::{Inputs, Loaded, PACKET_BETWEEN_NODES, load};
+pub use load::{Inputs, Loaded, PACKET_BETWEEN_NODES, STORED_IN_CLUSTER, load};
 pub use name::{Labels, Word};
 pub use nearest::nearest;
 pub use print::InForce;

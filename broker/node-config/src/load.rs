@@ -70,6 +70,11 @@ pub struct Loaded {
 /// each other in requests of at most 16 MiB, and one request may contain several messages.
 pub const PACKET_BETWEEN_NODES: u32 = 12 << 20;
 
+/// Size of the largest stored message that a cluster takes over from a single node, by growth or from a backup. The
+/// limit is the same for both, so that a grown cluster can restore its own backup. A stored message is somewhat larger
+/// than its packet.
+pub const STORED_IN_CLUSTER: usize = PACKET_BETWEEN_NODES as usize + (512 << 10);
+
 impl Loaded {
     /// Returns the maximum number of voters of each store, with the source of the value, for log messages.
     #[must_use]

@@ -18,7 +18,7 @@ use hermod_data_path::sessions::{self, SESSIONS};
 use inbox_store::{Division, InboxConfig, InboxStore};
 use metadata_store::{Feed, MetadataCoproc};
 use mqtt_codec::MAX_PACKET_SIZE;
-use node_config::{NodeConfig, PACKET_BETWEEN_NODES};
+use node_config::{NodeConfig, PACKET_BETWEEN_NODES, STORED_IN_CLUSTER};
 use retain_store::{RetainConfig, RetainCoproc, RetainStore};
 use std::sync::Arc;
 use std::time::Duration;
@@ -126,10 +126,12 @@ fn kv_config(config: &NodeConfig, is_in_cluster: bool) -> KvConfig {
     // A command has a message and the list of its receivers.
     let command_with = |message_bytes: usize| message_bytes + (2 << 20);
     // A tenant, a backup or an import can have larger messages than `tenantSettings` allows.
-    let largest = if is_in_cluster { PACKET_BETWEEN_NODES as usize } else { MAX_PACKET_SIZE };
+    let (largest, value_bytes) =
+        if is_in_cluster { (PACKET_BETWEEN_NODES as usize, STORED_IN_CLUSTER) } else { (MAX_PACKET_SIZE, usize::MAX) };
     let engine_bytes = limits::engine_bytes_max(config.state_store.engine_memory_bytes);
     KvConfig {
         command_bytes: command_with(largest),
+        value_bytes,
         queue_bytes: (8 << 20).max(4 * command_with(config.tenant.max_packet_size() as usize)),
         data_dir: config.data_dir.clone(),
         refuse_percent: u8::try_from(config.state_store.disk_refuse_percent).unwrap_or(100),

@@ -7,7 +7,7 @@ use base_types::{ClientKey, Message, TenantId};
 use bytes::Bytes;
 use inbox_store::ImportedSession;
 use management::AskError;
-use node_config::PACKET_BETWEEN_NODES;
+use node_config::{PACKET_BETWEEN_NODES, STORED_IN_CLUSTER};
 use serde_json::Value;
 use stream_api::Piece;
 
@@ -65,7 +65,7 @@ impl Sorted {
     /// # Errors
     /// Fails if a stream has such a message, because its offsets can't have gaps.
     pub(super) fn fit_for_cluster(&mut self) -> Result<Vec<String>, AskError> {
-        let fits = |message: &Message| message.payload.len() <= PACKET_BETWEEN_NODES as usize;
+        let fits = |message: &Message| message.payload.len() + message.properties.len() <= STORED_IN_CLUSTER;
         let why = format!("a cluster can't replicate messages of more than {} MiB", PACKET_BETWEEN_NODES >> 20);
         if let Some(piece) = self.streams.iter().find(|piece| !piece.records.iter().all(|it| fits(&it.message))) {
             return Err(refused(format!(
