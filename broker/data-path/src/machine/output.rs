@@ -62,7 +62,7 @@ impl OutputShare {
     }
 
     /// Returns the size to which a queue of `bytes` must shrink, if it is larger than the memory that is still free, as
-    /// in [`Self::has_room`]. What it drops becomes free, so the two meet halfway.
+    /// in [`Self::has_room`]. The dropped bytes become free, so the two meet halfway.
     pub(crate) fn queue_limit(&self, bytes: usize) -> Option<usize> {
         let free = Self::is_long_queue(bytes).then(|| self.free_for_queues())?;
         (bytes > free).then(|| bytes.midpoint(free).max(GUARANTEED))
