@@ -1,8 +1,9 @@
 //! Revokes a CA whose expired predecessor is still trusted. Its devices must lose their connections and wills (P8).
+//! Also checks that no certificate admits a client with another user's JWT.
 
 use super::access::SPREADS;
 use super::denied_wills::{FOR_EVER, USERS, end_listed_sessions, with_will};
-use super::names::handshake;
+use super::names::{JWT_SECRET, handshake, sign};
 use super::site::{Site, TIMEOUT};
 use crate::Client;
 use crate::lab::findings::Breach;
@@ -14,6 +15,7 @@ use rcgen::{
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{ClientConfig, RootCertStore};
+use serde_json::json;
 use std::error::Error;
 use std::net::SocketAddr;
 use std::path::Path;
@@ -21,6 +23,8 @@ use std::sync::Arc;
 use std::{fs, io};
 
 const PORT: u16 = 8884;
+/// Port of a listener whose clients need a JWT for the name in their certificate.
+const JWT_PORT: u16 = 8885;
 /// Serial number of the upper CA of the first of the [`USERS`].
 const REVOKED: u64 = 10;
 
@@ -76,6 +80,7 @@ pub(super) fn write_files(directory: &Path) -> Result<(), Failure> {
         certify(user, &line)?;
     }
     fs::write(directory.join("trusted.pem"), trusted)?;
+    fs::write(directory.join("staff.secret"), JWT_SECRET.to_uppercase())?;
     fs::write(directory.join("revoking.crl"), list(&root, Some(REVOKED))? + &lists)?;
     fs::write(directory.join("lenient.crl"), list(&root, None)? + &lists)?;
     Ok(use_lists(directory, "lenient.crl")?)
@@ -87,21 +92,27 @@ fn use_lists(directory: &Path, name: &str) -> io::Result<()> {
     fs::rename(directory.join("draft"), directory.join("current.crl"))
 }
 
-/// Returns the arguments that give a node a listener for these certificates.
-pub(super) fn listener_arguments(directory: &Path) -> [String; 9] {
+/// Returns the arguments that give a node the listeners for these certificates.
+pub(super) fn listener_arguments(directory: &Path) -> Vec<String> {
     let file = |name: &str| directory.join(name).display().to_string();
-    let values = [
-        ("protocol", "tls".to_owned()),
-        ("host", "0.0.0.0".to_owned()),
-        ("port", PORT.to_string()),
-        ("auth.providers", "certificate".to_owned()),
-        ("sslConfig.clientAuth", "REQUIRED".to_owned()),
-        ("sslConfig.certFile", file("nodes.pem")),
-        ("sslConfig.keyFile", file("nodes.pem")),
-        ("sslConfig.trustCertsFile", file("trusted.pem")),
-        ("sslConfig.crlFile", file("current.crl")),
-    ];
-    values.map(|(key, value)| format!("-DmqttServiceConfig.server.listeners.devices.{key}={value}"))
+    let jwt = |secret| json!({"jwt": {"secret": file(secret), "audience": "mqtt"}});
+    let with_jwts = json!([jwt("staff.secret"), {"certificate": {"password": true}}, jwt("jwt.secret")]);
+    let listeners = [("devices", PORT, "certificate".to_owned()), ("signed", JWT_PORT, with_jwts.to_string())];
+    let settings = listeners.into_iter().flat_map(|(name, port, providers)| {
+        let values = [
+            ("protocol", "tls".to_owned()),
+            ("host", "0.0.0.0".to_owned()),
+            ("port", port.to_string()),
+            ("auth.providers", providers),
+            ("sslConfig.clientAuth", "REQUIRED".to_owned()),
+            ("sslConfig.certFile", file("nodes.pem")),
+            ("sslConfig.keyFile", file("nodes.pem")),
+            ("sslConfig.trustCertsFile", file("trusted.pem")),
+            ("sslConfig.crlFile", file("current.crl")),
+        ];
+        values.map(|(key, value)| format!("-DmqttServiceConfig.server.listeners.{name}.{key}={value}"))
+    });
+    settings.collect()
 }
 
 fn client_config(directory: &Path, user: &str) -> Result<Arc<ClientConfig>, Failure> {
@@ -125,6 +136,7 @@ pub(super) fn revoke(site: &mut Site<'_>) -> io::Result<()> {
     };
     site.until(TIMEOUT, |site| Ok(differs(site, true).map(|at| format!("{at} refuses a valid certificate"))))?;
     let node = site.draw_working()?;
+    borrow_jwt(site, node, &kept)?;
     for (user, config) in USERS.into_iter().zip([&removed, &kept]) {
         drop(connect(at(site, node), config, &with_will(user, &format!("last/{user}"), FOR_EVER))?);
     }
@@ -139,4 +151,15 @@ pub(super) fn revoke(site: &mut Site<'_>) -> io::Result<()> {
     })?;
     end_listed_sessions(site)?;
     use_lists(&directory, "lenient.crl")
+}
+
+/// Logs in with the JWT of another user. It has the wrong signature for the provider before `certificate`.
+fn borrow_jwt(site: &mut Site<'_>, node: usize, config: &Arc<ClientConfig>) -> io::Result<()> {
+    let (at, jwt) =
+        (SocketAddr::new(site.cluster.mqtt(node).ip(), JWT_PORT), sign(json!({"aud": "mqtt", "sub": "ann"})));
+    let connect = Connect { login: Some(("ann", &jwt)), ..Connect::clean(Level::V5, "") };
+    if Client::refused_over(handshake(at, config)?, &connect)? == 0 {
+        site.load.report(Breach::Access, format!("{at} admits a certificate with the JWT of another user"));
+    }
+    Ok(())
 }
