@@ -29,6 +29,7 @@ mod service;
 mod setup;
 mod shrink;
 mod site;
+mod stalled;
 mod steps;
 mod strangers;
 mod streams;

@@ -163,6 +163,9 @@ impl Ledger {
 
 /// Sends an offline client more messages than its queue holds, unless the operator raises the limit in time.
 pub(super) fn fill_queue(site: &mut Site<'_>) -> io::Result<()> {
+    if site.step.needs_little_memory() {
+        return site.without_fault(super::stalled::play);
+    }
     // A restart would reset the counters.
     site.without_fault(|site| {
         let mut ledger = Ledger::open(site)?;

@@ -93,6 +93,11 @@ impl Step {
             || self.get("of") == "waiting-client"
     }
 
+    /// Returns whether the nodes must have little memory for the queues of clean sessions.
+    pub(super) fn needs_little_memory(&self) -> bool {
+        self.get("limit") == "memory"
+    }
+
     /// Returns whether the nodes must accept connections slowly.
     pub(super) fn needs_slow_accepts(&self) -> bool {
         self.get("of") == "abandoned-client" && self.is("node", "suspended")
@@ -305,7 +310,7 @@ pub(super) static KINDS: &[Kind] = &[
         "fill-queue",
         Queues,
         accounting::fill_queue,
-        &[("limit", &["kept", "raised", "lowered"]), ("then", &["nothing", "upgrade-check"])],
+        &[("limit", &["kept", "raised", "lowered", "memory"]), ("then", &["nothing", "upgrade-check"])],
     ),
     action("restart-with-own-rules", Queues, accounting::restart_with_own_rules, &[]),
     action("leave-group", Queues, accounting::leave_group, &[("qos", &["1", "2"])]),

@@ -6,7 +6,7 @@ use super::service::Service;
 use super::site::{FIRST_REGION, TIMEOUT};
 use super::steps::Step;
 use super::survivors::SLOW_ACCEPTS;
-use super::{awaited_import, certificates, denied_wills, names, streams};
+use super::{awaited_import, certificates, denied_wills, names, stalled, streams};
 use crate::lab::cluster::{Cluster, ClusterSetup};
 use crate::lab::net::Net;
 use crate::random::Random;
@@ -103,7 +103,8 @@ pub(super) fn common_arguments(plan: &SoakPlan, directory: &Path) -> Vec<String>
     let has_authorities = plan.list.steps.iter().any(Step::needs_authorities);
     let certified = has_authorities.then(|| certificates::listener_arguments(directory));
     let listeners = listeners.into_iter().flatten().chain(certified.into_iter().flatten());
-    plan.arguments.iter().cloned().chain(rate).chain(listeners).collect()
+    let memory = plan.list.steps.iter().any(Step::needs_little_memory).then(|| stalled::ARGUMENT.to_owned());
+    plan.arguments.iter().cloned().chain(rate).chain(memory).chain(listeners).collect()
 }
 
 pub(super) fn arguments(common: &[String], name: &str, region: &str) -> Vec<String> {
