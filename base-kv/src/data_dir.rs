@@ -57,7 +57,7 @@ pub enum OpenError {
         /// Id of this node.
         node: NodeId,
     },
-    /// The data directory has a log entry or a value that exceeds the present [`KvConfig::value_bytes`].
+    /// The data directory has a log entry or a value that exceeds the present [`crate::KvConfig::value_bytes`].
     #[error("the data directory {} has an entry of {bytes} bytes, which is too large to be replicated", path.display())]
     Oversized {
         /// Path of the data directory.
