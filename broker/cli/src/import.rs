@@ -8,6 +8,7 @@ mod listeners;
 mod logins;
 mod mosquitto;
 mod node_file;
+mod packets;
 mod sections;
 mod sessions;
 mod settings;
