@@ -146,9 +146,9 @@ fn broker(settings: &Section<'_>, file: &mut NodeFile) -> Result<(), String> {
     let expiry = settings.find("persistent_client_expiration").map(|setting| {
         seconds(setting.take()).ok_or_else(|| setting.refusal("the time must be a number with s, h, d, w, m or y"))
     });
-    // By default, Mosquitto queues messages of any size, in addition to 20 in-flight ones.
+    // By default, Mosquitto queues 1,000 messages of any size, in addition to 20 in-flight ones.
     let in_flight = limit("max_inflight_messages", 65_535);
-    let queued = limit("max_queued_messages", u32::MAX.into()).map(|queued| queued + in_flight.unwrap_or(20));
+    let queued = limit("max_queued_messages", u32::MAX.into()).unwrap_or(1000) + in_flight.unwrap_or(20);
     let queued_bytes = limit("max_queued_bytes", u64::MAX / 2).unwrap_or(u64::MAX / 2);
     // Mosquitto forwards each message before it reads the next one. Hermod first stores a whole burst, so a queue that
     // was sufficient there would overflow even for a connected subscriber.
@@ -159,11 +159,11 @@ fn broker(settings: &Section<'_>, file: &mut NodeFile) -> Result<(), String> {
         limit.max(default)
     };
     let defaults = NodeConfig::default().tenant;
-    let queued = queued.map(|queued| at_least("max_queued_messages", queued, defaults.session_inbox_size.into()));
+    let queued = at_least("max_queued_messages", queued, defaults.session_inbox_size.into());
     let queued_bytes = at_least("max_queued_bytes", queued_bytes, defaults.session_inbox_bytes);
     for (key, number) in [
         ("SendingMaximum", in_flight),
-        ("SessionInboxSize", queued.map(|queued| queued.min(u32::MAX.into()))),
+        ("SessionInboxSize", Some(queued.min(u32::MAX.into()))),
         ("SessionInboxBytes", Some(queued_bytes)),
         ("MaxUserPayloadBytes", limit("max_packet_size", PACKET_MAX).into_iter().chain(of_payload).min()),
         ("MaxKeepAliveSeconds", settings.take_number("max_keepalive")),

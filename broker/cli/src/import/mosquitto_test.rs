@@ -75,9 +75,10 @@ fn a_payload_limit_leaves_room_for_other_parts_of_packets() {
 #[test]
 fn a_queue_holds_as_much_as_in_mosquitto_and_no_less_than_by_default() {
     for (limits, wanted) in [
-        ("", "tenantSettings:\n  SessionInboxBytes: 9223372036854775807\n"),
+        ("", "SessionInboxSize: 10000\n  SessionInboxBytes: 9223372036854775807\n"),
         ("max_queued_messages 10\nmax_queued_bytes 5000", "SessionInboxSize: 10000\n  SessionInboxBytes: 67108864\n"),
         ("max_queued_messages 20000", "SessionInboxSize: 20020\n"),
+        ("max_inflight_messages 0", "SessionInboxSize: 66535\n"),
         ("max_queued_messages 100\nmax_inflight_messages 0", "SessionInboxSize: 65635\n"),
     ] {
         let conf = format!("listener 1883\nallow_anonymous true\n{limits}\n");
@@ -215,6 +216,7 @@ fn each_listener_keeps_its_own_files() {
     let (file, notes) = import(conf, None).unwrap();
     assert!(matches!(&notes[..], [only] if only.contains("mosquitto_ctrl dynsec")), "{notes:?}");
     let wanted = "tenantSettings:
+  SessionInboxSize: 10000
   SessionInboxBytes: 9223372036854775807
   MaxSessionExpirySeconds: 4294967295
   PayloadFormatValidationEnabled: false
