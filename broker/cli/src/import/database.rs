@@ -53,9 +53,9 @@ pub(super) struct Database {
 pub(super) struct Session {
     /// User name that the client has sent; `None` if it sent none.
     pub(super) user: Option<String>,
-    /// Whether the client may have sent no user name, see [`UserNames`].
+    /// Whether the client may have sent no user name, see [`Leftovers`].
     pub(super) is_user_doubtful: bool,
-    /// Port of the client's listener.
+    /// Port of the client's listener; 0 if it is unknown.
     pub(super) port: u16,
     /// Seconds that the session outlives a connection; `u32::MAX` means for ever.
     pub(super) expiry_secs: u32,
@@ -226,17 +226,24 @@ fn client(mut fields: Fields<'_>, version: u32) -> Option<(String, Session, Vec<
     Some((id, Session { port, expiry_secs, expires_at, is_listed: true, ..Session::default() }, user))
 }
 
-/// Finds out which user names are right. Mosquitto 2.0.0 to 2.0.15 writes wrong names for clients without one: first
-/// the name of an earlier client with other memory behind it, and then that name alone.
+/// Finds the values that Mosquitto 2.0.0 to 2.0.15 leaves over from earlier clients (`persist__client_save`). A client
+/// without a user name first gets an earlier name with other memory behind it, and then that name alone. A client
+/// without a listener gets the previous port, with its bytes swapped.
 #[derive(Default)]
-struct UserNames {
+struct Leftovers {
+    previous_port: u16,
     /// Name that the next clients may have by mistake.
     doubtful: Option<Vec<u8>>,
 }
 
-impl UserNames {
+impl Leftovers {
+    /// Returns the port of the next client, or 0 if it may be left over.
+    fn port(&mut self, port: u16) -> u16 {
+        if std::mem::replace(&mut self.previous_port, port) == port.swap_bytes() { 0 } else { port }
+    }
+
     /// Returns the user name of the next client, and whether it is doubtful.
-    fn check(&mut self, name: Vec<u8>) -> (Option<String>, bool) {
+    fn user(&mut self, name: Vec<u8>) -> (Option<String>, bool) {
         if let Some(end) = name.iter().position(|byte| *byte == 0) {
             self.doubtful = Some(name[..end].to_vec());
             return (None, false);
@@ -294,7 +301,7 @@ impl Database {
                  such a Mosquitto once with the file, and stop it again"
             ));
         }
-        let (mut at, mut entries, mut names) = (head.len() as u64, 0, UserNames::default());
+        let (mut at, mut entries, mut leftovers) = (head.len() as u64, 0, Leftovers::default());
         let (mut chunk, mut hasher) = (Vec::new(), DefaultHasher::new());
         while at < size {
             let damaged = |what: &str| format!("the file is damaged at byte {at}: {what}");
@@ -308,7 +315,7 @@ impl Database {
             chunk.resize(length as usize, 0);
             file.read_exact(&mut chunk).map_err(|error| failed(&error))?;
             (kind, &chunk).hash(&mut hasher);
-            let known = self.take(kind, Fields(&chunk), version, (at + 8, length), &mut names);
+            let known = self.take(kind, Fields(&chunk), version, (at + 8, length), &mut leftovers);
             known.ok_or_else(|| damaged(&format!("the entry of kind {kind} is invalid")))?;
             entries += 1;
             if entries > ENTRIES_MAX {
@@ -329,7 +336,7 @@ impl Database {
         mut fields: Fields<'_>,
         version: u32,
         place: (u64, u32),
-        names: &mut UserNames,
+        leftovers: &mut Leftovers,
     ) -> Option<()> {
         match kind {
             CONFIGURATION => {
@@ -365,9 +372,10 @@ impl Database {
                 let (id, found, user) = client(fields, version)?;
                 let session = self.sessions.entry(id).or_default();
                 let Session { port, expiry_secs, expires_at, is_listed, .. } = found;
-                (session.port, session.expiry_secs, session.expires_at) = (port, expiry_secs, expires_at);
+                (session.port, session.expiry_secs, session.expires_at) =
+                    (leftovers.port(port), expiry_secs, expires_at);
                 session.is_listed = is_listed;
-                (session.user, session.is_user_doubtful) = names.check(user);
+                (session.user, session.is_user_doubtful) = leftovers.user(user);
                 Some(())
             }
             _ => None,

@@ -84,6 +84,18 @@ fn entry_ends(bytes: &[u8]) -> Vec<usize> {
 }
 
 #[test]
+fn a_port_that_was_left_over_from_the_previous_client_is_ignored() {
+    let (public, private) = (1883_u16, 8883_u16);
+    let mut bytes = FILES[0][..MAGIC.len() + 8].to_vec();
+    for (id, port) in (b'a'..).zip([public, public.swap_bytes(), public, public, private]) {
+        let client = [&[0; 14][..], &[0, 1], &port.to_be_bytes(), &[0; 6], &[id]].concat();
+        bytes.extend([CLIENT, client.len() as u32].map(u32::to_be_bytes).concat().into_iter().chain(client));
+    }
+    let ports: Vec<_> = open(&bytes).unwrap().sessions.values().map(|session| session.port).collect();
+    assert_eq!(ports, [public, 0, 0, public, private]);
+}
+
+#[test]
 fn any_changed_byte_is_read_or_refused() {
     for bytes in FILES {
         for at in (0..bytes.len()).step_by(17) {
