@@ -287,7 +287,8 @@ fn a_session_keeps_its_username_unless_only_an_anonymous_listener_fits() -> io::
         let (id, state) = (format!("device-{number}"), json!({"user": user, "port": port, "expirySeconds": 600}));
         let sessions = json!([{"number": number, "clientId": id, "state": state}]);
         let data = json!({"source": "0123456789abcdef", "sessions": sessions});
-        assert_eq!(node.ask("POST /api/v1/import", &[], &data.to_string())?.0, 200);
+        let (status, result) = node.ask("POST /api/v1/import", &[], &data.to_string())?;
+        assert_eq!((status, result.contains("is now anonymous")), (200, port == Some(open)), "{result}");
         let anonymous = Connect::persistent(Level::V5, &id);
         if is_kept {
             assert_eq!(Client::refused(node.mqtt(), &anonymous)?, 0x85, "{user} at {port:?}");

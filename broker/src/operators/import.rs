@@ -75,6 +75,7 @@ impl Nodes {
             Ok(found.filter(|message| self.fits(tenant, message, is_retained, &mut left_out)).map(Arc::new).collect())
         };
         let (retained, published) = (messages(&data.retained, true)?, messages(&data.published, false)?);
+        let warnings: Vec<_> = data.sessions.iter().filter_map(|session| self.lost_owner(tenant, session)).collect();
         let sessions = data.sessions.into_iter().map(|session| self.session_of(tenant, source, session, &mut left_out));
         let sessions: Vec<ImportedSession> = sessions.collect::<Result<_, _>>()?;
 
@@ -96,7 +97,7 @@ impl Nodes {
         }
         if data.is_last || !published.is_empty() {
             let Some(added) = self.route_search.go_on(&self.node, &data.source, ROUTES_WITHIN).await else {
-                return Ok(ImportResult { left_out, is_unfinished: true, deletions: None });
+                return Ok(ImportResult { left_out, warnings, is_unfinished: true, deletions: None });
             };
             added.map_err(|error| {
                 AskError::Failed(format!("the imported sessions get no new messages yet: {error}; import them again"))
@@ -105,7 +106,7 @@ impl Nodes {
         for message in published {
             publish_message(&self.node, Entrance::Import, tenant, message, || Ok(())).await?;
         }
-        Ok(ImportResult { left_out, is_unfinished: false, deletions: None })
+        Ok(ImportResult { left_out, warnings, is_unfinished: false, deletions: None })
     }
 
     /// Returns the number under which the session store remembers an import. The store skips what it remembers, so the
@@ -217,6 +218,22 @@ impl Nodes {
             released: state.released,
             inbound: valid(received, "a packet id in the import")?,
             will: None,
+        })
+    }
+
+    /// Returns a warning if only the port of a session makes it anonymous. The port may have had users at the other
+    /// broker.
+    fn lost_owner(&self, tenant: &TenantId, session: &ForeignSession) -> Option<String> {
+        let state = session.state.as_ref()?;
+        let (user, port) = (state.user.as_ref()?, state.port?);
+        let id = ClientKey { tenant: tenant.clone(), client: ClientId::new(session.client_id.clone()).ok()? };
+        let is_owned = |port| !self.owner_of(&id, &ForeignState { port, ..state.clone() }).is_empty();
+        (!state.is_user_doubtful && !is_owned(Some(port)) && is_owned(None)).then(|| {
+            format!(
+                "the session of client {:?} is now anonymous, because port {port} doesn't know its user {user:?}; if \
+                 the former broker checked passwords at this port, end the session with `hermod client --end-session`",
+                session.client_id
+            )
         })
     }
 

@@ -240,6 +240,7 @@ impl<'a> Sender<'a> {
                 output::note("the node is still connecting the sessions with their topics");
                 continue;
             }
+            result.warnings.iter().for_each(output::warn);
             for why in result.left_out {
                 self.left_out += 1;
                 output::warn(format_args!("left out {why}"));

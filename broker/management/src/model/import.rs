@@ -30,6 +30,9 @@ pub struct ForeignData {
 pub struct ImportResult {
     /// Messages and sessions that were left out, each with the reason.
     pub left_out: Vec<String>,
+    /// Warnings about sessions that were imported.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
     /// Whether the node needs more time to connect the sessions with their topics. Send the same part again then.
     pub is_unfinished: bool,
     /// Identifiers of the tenant's latest deletions. If the previous part's result lacks one of them, the tenant was
