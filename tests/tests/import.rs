@@ -211,7 +211,7 @@ fn an_import_at_a_node_that_does_not_wait_unblocks_the_others_and_so_does_a_rest
 }
 
 #[test]
-fn a_queued_message_is_imported_even_if_clients_may_not_send_such_a_large_one() -> io::Result<()> {
+fn a_message_is_imported_even_if_clients_may_not_send_such_a_large_one() -> io::Result<()> {
     let top = "tenantSettings: {MaxUserPayloadBytes: 200}\n".to_owned();
     let (node, payload, mut packet) =
         (Node::start(NodeSetup { top, ..NodeSetup::default() })?, vec![b'x'; 3 << 20], Vec::new());
@@ -220,11 +220,12 @@ fn a_queued_message_is_imported_even_if_clients_may_not_send_such_a_large_one() 
     let (state, message) = (json!({"expirySeconds": 600, "nextNumber": 2}), Base64::encode_string(&packet));
     let session =
         json!({"number": 1, "clientId": "viewer", "state": state, "messages": [{"number": 1, "packet": message}]});
-    let data = json!({"source": "0123456789abcdef", "sessions": [session], "isLast": true});
+    let data = json!({"source": "0123456789abcdef", "sessions": [session], "retained": [message], "isLast": true});
     let (status, result) = node.ask("POST /api/v1/import", &[], &data.to_string())?;
     assert!(status == 200 && result.contains(r#""leftOut":[]"#), "{result}");
     let mut viewer = Client::connect(node.mqtt(), &Connect::persistent(Level::V5, "viewer"))?;
     assert_eq!(viewer.message()?.payload.len(), payload.len());
+    assert_eq!(node.metric("hermod_retained_messages")?, 1.0);
     Ok(())
 }
 

@@ -137,13 +137,18 @@ impl Nodes {
         Ok((message, publish))
     }
 
+    /// Returns the largest payload of an imported message. The other broker has already acknowledged it, so a low
+    /// setting must not keep it out.
+    fn largest_import(&self, tenant: &TenantId) -> usize {
+        self.node.tenants.settings(tenant).max_user_payload_bytes.max(PACKET_BETWEEN_NODES) as usize
+    }
+
     /// Returns whether this node may store a message. Otherwise adds the reason to `left_out`.
     fn fits(&self, tenant: &TenantId, message: &Message, is_retained: bool, left_out: &mut Vec<String>) -> bool {
-        let settings = self.node.tenants.settings(tenant);
-        let (size, max) = (message.payload.len(), settings.max_user_payload_bytes as usize);
+        let (size, max) = (message.payload.len(), self.largest_import(tenant));
         let why = if size > max {
-            format!("it has {size} bytes, and MaxUserPayloadBytes allows {max}")
-        } else if is_retained && !settings.retain_enabled {
+            format!("it has {size} bytes, but the limit is {max}; raise MaxUserPayloadBytes, and repeat the import")
+        } else if is_retained && !self.node.tenants.settings(tenant).retain_enabled {
             "RetainEnabled is false".to_owned()
         } else {
             return true;
@@ -162,8 +167,7 @@ impl Nodes {
         let ForeignSession { number, client_id, state, subscriptions, messages } = session;
         let client = valid(ClientId::new(client_id).ok(), "a client id in the import")?;
         let inbox = ClientKey { tenant: tenant.clone(), client };
-        // A repeated import can't add a message to the middle of a queue, so a low setting must not keep one out.
-        let max = self.node.tenants.settings(tenant).max_user_payload_bytes.max(PACKET_BETWEEN_NODES) as usize;
+        let max = self.largest_import(tenant);
         let mut entries = Vec::new();
         for ForeignMessage { number: seq, packet } in messages {
             let (message, publish) = self.publish_of(&packet)?;

@@ -19,7 +19,7 @@ const NAME: &str = "migrated";
 const PARTS: [Range<u64>; 2] = [1..9, 9..17];
 /// Payload and QoS of the messages that wait at the remote broker.
 const WAITING: [(&str, u8); 2] = [("open", 1), ("close", 2)];
-/// Size of the message in each imported queue. The tenant's clients may send only half as much.
+/// Size of the message that is retained, and in each imported queue. The tenant's clients may send only half as much.
 const QUEUED_BYTES: usize = 2_000;
 
 /// Imports the sessions into nodes that were just started with [`ARGUMENT`], and checks their messages.
@@ -60,6 +60,9 @@ pub(super) fn play(cluster: &mut Cluster<'_>, restart: impl Fn(&mut Cluster<'_>)
             Ok(missing.is_empty())
         })?;
     }
+    wait_until("the imported message is retained", TIMEOUT, || {
+        Ok(cluster.run(0, &["retained", "--tenant", NAME])?.1.contains("commands"))
+    })?;
     insist(cluster, &["bridges", "remove", NAME])?;
     insist(cluster, &["tenant", "delete", NAME, "--yes"])
 }
@@ -98,7 +101,8 @@ fn part(index: usize) -> Value {
         })
     };
     let sessions: Vec<_> = PARTS[index].clone().map(session).collect();
-    json!({"source": "0123456789abcdef", "sessions": sessions, "isLast": index + 1 == PARTS.len()})
+    let (retained, is_last) = ([Base64::encode_string(&queued)], index + 1 == PARTS.len());
+    json!({"source": "0123456789abcdef", "sessions": sessions, "retained": retained, "isLast": is_last})
 }
 
 fn until_done(cluster: &Cluster<'_>, node: usize, line: &str, body: &Value) -> io::Result<()> {
