@@ -2,7 +2,9 @@
 
 use super::database::{Stored, Subscription};
 use bytes::BytesMut;
-use mqtt_codec::{Decoder, Role, Version};
+use mqtt_codec::{Decoder, MAX_PROPERTIES, MAX_PROPERTY_BYTES, Role, Version};
+
+const USER_PROPERTY: u8 = 0x26;
 
 fn put_varint(out: &mut Vec<u8>, mut value: usize) {
     while value >= 0x80 {
@@ -56,8 +58,8 @@ pub(super) fn publish_packet(
 }
 
 /// Returns the properties of a message without those that MQTT 5.0 forbids, but Mosquitto forwards, such as an empty
-/// Response Topic.
-fn valid_properties(mut properties: &[u8]) -> Vec<u8> {
+/// Response Topic. Also removes those that exceed Hermod's limits, user properties first.
+pub(super) fn valid_properties(mut properties: &[u8]) -> Vec<u8> {
     let is_valid = |property: &[u8]| {
         let mut body = Vec::new();
         put_text(&mut body, "topic");
@@ -65,15 +67,29 @@ fn valid_properties(mut properties: &[u8]) -> Vec<u8> {
         body.extend(property);
         check(&packet(0x30, &body), Role::Client).is_some()
     };
-    let mut valid = Vec::with_capacity(properties.len());
+    let mut valid = Vec::new();
     while let Some((first, rest)) = property_length(properties).and_then(|length| properties.split_at_checked(length)) {
         if is_valid(first) {
-            valid.extend(first);
+            valid.push(first);
         }
         properties = rest;
     }
-    valid.extend(properties);
-    valid
+    // The expiry interval and the subscription identifier need room too.
+    let (mut count, mut bytes) = (2, 10 + properties.len());
+    for is_user in [false, true] {
+        valid.retain(|property| {
+            if property.starts_with(&[USER_PROPERTY]) != is_user {
+                return true;
+            }
+            let fits = count < MAX_PROPERTIES && bytes + property.len() <= MAX_PROPERTY_BYTES;
+            if fits {
+                (count, bytes) = (count + 1, bytes + property.len());
+            }
+            fits
+        });
+    }
+    valid.push(properties);
+    valid.concat()
 }
 
 /// Returns the length of the first property, if it is one that a broker forwards.
@@ -84,8 +100,7 @@ fn property_length(properties: &[u8]) -> Option<usize> {
         0x01 => Some(2),
         // Content Type, Response Topic and Correlation Data
         0x03 | 0x08 | 0x09 => after_text(1),
-        // User Property
-        0x26 => after_text(after_text(1)?),
+        &USER_PROPERTY => after_text(after_text(1)?),
         _ => None,
     }
 }
@@ -120,6 +135,18 @@ mod tests {
         let (user, response): (&[u8], &[u8]) = (b"\x26\0\x01k\0\x01v", b"\x08\0\x01a");
         for invalid in [&b"\x08\0\0"[..], b"\x08\0\x01#", b"\x01\x02"] {
             assert_eq!(valid_properties(&[user, invalid, response].concat()), [user, response].concat());
+        }
+    }
+
+    #[test]
+    fn properties_above_the_limits_of_a_message_are_removed() {
+        let user = |bytes: u16| [&b"\x26\0\x01k"[..], &bytes.to_be_bytes(), &vec![b'v'; bytes.into()]].concat();
+        let response = b"\x08\0\x01a";
+        for users in [user(33_000).repeat(2), user(1).repeat(300), user(65_526)] {
+            let properties = [&users[..], response].concat();
+            let stored = Stored { topic: "a".into(), properties, ..Stored::default() };
+            assert!(check(&publish_packet(&stored, 1, false, 1, 268_435_455, Some(60)), Role::Client).is_some());
+            assert!(valid_properties(&stored.properties).windows(4).any(|it| it == response));
         }
     }
 

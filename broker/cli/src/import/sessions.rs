@@ -1,7 +1,7 @@
 //! Sends the sessions and retained messages of Mosquitto to a running node.
 
-use super::database::{Database, Queued, Session, Stored};
-use super::packets::{check, publish_packet, subscribe_packet};
+use super::database::{Database, Queued, Session, Stored, Subscription};
+use super::packets::{check, publish_packet, subscribe_packet, valid_properties};
 use crate::node::{Node, read};
 use crate::{CliError, output};
 use base_types::SubscriptionFilter;
@@ -163,6 +163,12 @@ impl<'a> Sender<'a> {
         let packet = publish_packet(stored, qos, retain, packet_id, identifier, expiry);
         // An invalid packet would make the node refuse the whole request.
         if check(&packet, Role::Client).is_some() && !has_discouraged_characters(&stored.topic) {
+            if valid_properties(&stored.properties).len() < stored.properties.len() {
+                let topic = &stored.topic;
+                output::warn(format_args!(
+                    "removed invalid or excess properties of a message with the topic {topic:?}"
+                ));
+            }
             return Some(Base64::encode_string(&packet));
         }
         self.left_out += 1;
