@@ -83,7 +83,10 @@ pub(super) fn convert(bridge: &Part<'_>, local: Local<'_>, host_name: &str) -> R
     file.set_some("remote.cleanSession", is_clean);
     file.set_some("remote.keepAliveSec", settings.take_number("keepalive_interval").map(|seconds| seconds.max(5)));
     file.set_some("remote.retain", settings.take_flag("bridge_outgoing_retain"));
-    let topics = settings.all("topic").map(topic).collect::<Result<Vec<_>, _>>()?;
+    let mut topics = settings.all("topic").map(topic).collect::<Result<Vec<_>, _>>()?;
+    // Hermod maps a topic by the first matching entry, and Mosquitto by the first one that has a prefix.
+    topics.sort_by_key(|(_, has_prefix)| !has_prefix);
+    let topics: Vec<_> = topics.into_iter().map(|(entry, _)| entry).collect();
     file.set("topics", format_args!("[{}]", topics.join(", ")));
     Ok(Some(file))
 }
@@ -112,8 +115,9 @@ fn url(address: &str, is_tls: bool) -> String {
     }
 }
 
-/// Converts a line `topic`: a filter, the direction, the QoS, and the local and the remote prefix.
-fn topic(setting: &Setting) -> Result<String, String> {
+/// Converts a line `topic`: a filter, the direction, the QoS, and the local and the remote prefix. Also returns
+/// whether it has a prefix.
+fn topic(setting: &Setting) -> Result<(String, bool), String> {
     let value = setting.take();
     let (filter, rest) = match value.strip_prefix('"') {
         Some(rest) => rest.split_once('"').ok_or_else(|| setting.refusal("the closing quote is missing"))?,
@@ -133,8 +137,9 @@ fn topic(setting: &Setting) -> Result<String, String> {
         _ => return Err(setting.refusal("the QoS must be 0, 1 or 2")),
     }
     let prefixes = ["localPrefix", "remotePrefix"].into_iter().zip(words).filter(|(_, prefix)| *prefix != "\"\"");
-    keys.extend(prefixes.map(|(key, prefix)| format!("{key}: {}", quoted(prefix))));
-    Ok(format!("{{{}}}", keys.join(", ")))
+    let prefixes: Vec<_> = prefixes.map(|(key, prefix)| format!("{key}: {}", quoted(prefix))).collect();
+    let has_prefix = !prefixes.is_empty();
+    Ok((format!("{{{}}}", [keys, prefixes].concat().join(", ")), has_prefix))
 }
 
 /// Adds a bridge to the configuration of the node, under a valid name that no other bridge has.

@@ -296,6 +296,14 @@ fn a_listener_never_becomes_more_open() {
 }
 
 #[test]
+fn bridged_topics_with_a_prefix_come_first() {
+    let conf = "connection up\naddress a\ntopic # out 1\ntopic alarm/# out 1 \"\" hall/\ntopic alarm/1 out 1 a/\n";
+    let file = converted(conf, None).unwrap().0.bridges[0].1.to_string();
+    let wanted = r##"[{topic: "alarm/#", remotePrefix: hall/}, {topic: alarm/1, localPrefix: a/}, {topic: "#"}]"##;
+    assert!(file.contains(wanted), "{file}");
+}
+
+#[test]
 fn each_bridge_gets_a_file_of_its_own() {
     let conf = "listener 1884 127.0.0.2\n\
         allow_anonymous true\n\
