@@ -316,7 +316,7 @@ mod tests {
             "{file}"
         );
         assert!(file.contains("# a.conf:1: allow_anonymous: without effect\n"), "{file}");
-        let error = imported("acl_file /missing # rules\n", "two.yml").unwrap_err().to_string();
+        let error = imported("password_file passwd\nacl_file /missing # rules\n", "two.yml").unwrap_err().to_string();
         assert!(error.contains("you have to correct this") && error.contains("/missing # rules"), "{error}");
     }
 }

@@ -126,7 +126,16 @@ impl Logins {
         let allows = [listener.take_flag("listener_allow_anonymous"), security.take_flag("allow_anonymous")];
         let allows = allows.into_iter().flatten().next().unwrap_or(head.is_none() && !has_users);
         let is_anonymous = allows && name_part.is_none() && !user_is_client_id;
-        let text = rules.and_then(|file| (machine.read)(Path::new(file.peek()))).unwrap_or_default();
+        let text = rules.and_then(|file| (machine.read)(Path::new(file.peek())));
+        if let Some(file) = rules.filter(|_| text.is_none()) {
+            let why = "can't read this file to check its rules; run the import as a user who can read it";
+            // The rules may depend on usernames that nothing verifies.
+            if !has_users {
+                return Err(file.refusal(why));
+            }
+            file.warn(why);
+        }
+        let text = text.unwrap_or_default();
         let needs_names = text.lines().any(|it| it.trim_start().starts_with("user ") || it.contains("%u"));
         if !has_users && (!is_anonymous || needs_names) {
             let why = if allows {

@@ -6,7 +6,11 @@ use super::*;
 const RULES: &str = "topic read news\nuser ann\ntopic a\n";
 
 fn converted(text: &str, port: Option<u16>) -> Result<(Imported, Vec<String>), String> {
-    let read = |path: &Path| (path == Path::new("acl")).then(|| RULES.to_owned());
+    let read = |path: &Path| match path.to_str()? {
+        "acl" => Some(RULES.to_owned()),
+        "unreadable" => None,
+        _ => Some(String::new()),
+    };
     let settings = read_lines(text, Path::new("/etc/mosquitto/mosquitto.conf"), 0)?;
     let imported = convert(&settings, port, &Machine { host_name: "gate", has_bridges_in_node: false, read: &read })?;
     let warning = |it: &Setting| if let Fate::Warning(why) = fate(it) { Some(it.refusal(why)) } else { None };
@@ -199,6 +203,14 @@ fn users_without_passwords_are_not_imported() {
     assert!(file.contains("allowAnonymous: true\nauth:\n  aclFile: other\n"), "{file}");
     let (file, _) = import("", None).unwrap();
     assert!(file.contains("host: [\"127.0.0.1\"]\n") && file.contains("allowAnonymous: true\n"), "{file}");
+}
+
+#[test]
+fn an_unreadable_acl_file_may_depend_on_usernames() {
+    let refusal = import("listener 1883\nallow_anonymous true\nacl_file unreadable\n", None).unwrap_err();
+    assert!(refusal.contains("3: acl_file: can't read this file"), "{refusal}");
+    let (_, warnings) = import("listener 1883\npassword_file passwd\nacl_file unreadable\n", None).unwrap();
+    assert!(warnings.concat().contains("3: acl_file: can't read this file"), "{warnings:?}");
 }
 
 #[test]
