@@ -3,7 +3,8 @@
 use base64ct::{Base64, Encoding};
 use hermod_tests::lab::{Cluster, ClusterSetup, Net};
 use hermod_tests::wire::{self, Connect, Level};
-use hermod_tests::{Client, Node, NodeSetup, free_port, hermod, wait_until};
+use hermod_tests::{Client, Node, NodeSetup, Peer, Tool, free_port, hermod, wait_until};
+use rustix::process::Signal;
 use serde_json::json;
 use std::io;
 use std::path::Path;
@@ -313,5 +314,34 @@ fn a_session_that_was_left_out_is_imported_once_its_client_id_is_free() -> io::R
     assert!(node.run(&["client", "device", "--end-session", "--yes"])?.0);
     node.ask("POST /api/v1/import", &[], &data)?;
     assert_eq!(Client::refused(node.mqtt(), &bob)?, 0x85, "the session belongs to ann");
+    Ok(())
+}
+
+#[test]
+fn an_external_bridge_forwards_the_queue_of_mosquittos_bridge_and_the_messages_since_the_import() -> io::Result<()> {
+    let (node, remote) = (Node::start_default()?, Node::start_default()?);
+    let (folder, unreachable) = (node.scratch().display(), free_port()?);
+    let conf = format!(
+        "user root\npersistence true\npersistence_location {folder}/\n\
+         connection up\naddress 127.0.0.1:{unreachable}\nlocal_clientid local.up\ntopic up out 2"
+    );
+    let (mut former, sensor) =
+        (Peer::mosquitto(Path::new("/usr/sbin/mosquitto"), &conf)?, Connect::clean(Level::V5, ""));
+    Client::connect(former.mqtt(), &sensor)?.publish("up", "before", 2, false)?;
+    former.signal(Signal::TERM)?;
+    let database = node.scratch().join("mosquitto.db");
+    wait_until("Mosquitto has saved its database", LIMIT, || Ok(database.exists()))?;
+    let imported = import(&node, &database)?;
+    assert!(String::from_utf8_lossy(&imported.stdout).contains("1 session with 1 waiting message"), "{imported:?}");
+    Client::connect(node.mqtt(), &sensor)?.publish("up", "after", 2, false)?;
+
+    let mut center = Client::connect(remote.mqtt(), &sensor)?;
+    center.subscribe("up", 1)?;
+    let (file, url) = (node.scratch().join("bridge.yml"), |node: &Node| format!("mqtt://{}", node.mqtt()));
+    let local = json!({"url": url(&node), "clientId": "local.up"});
+    let keys = json!({"name": "up", "local": local, "remote": {"url": url(&remote)}, "topics": [{"topic": "up"}]});
+    std::fs::write(&file, keys.to_string())?;
+    let _bridge = Tool::start(hermod()?, &["bridge", &file.to_string_lossy()])?;
+    assert_eq!([center.message()?.payload, center.message()?.payload], ["before", "after"]);
     Ok(())
 }

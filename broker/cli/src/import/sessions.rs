@@ -20,6 +20,8 @@ const PART_BYTES: usize = 256 << 10;
 const PART_ITEMS: usize = 2000;
 /// Time between two lines about the progress.
 const REPORT_EVERY: Duration = Duration::from_secs(2);
+/// Time for which the session of a bridge of Mosquitto 2.0 waits for `hermod bridge`, in seconds.
+const BRIDGE_EXPIRY_SECS: u32 = 86_400;
 /// Number of packet ids in MQTT.
 const PACKET_IDS: u64 = 65_535;
 
@@ -57,9 +59,14 @@ pub(super) fn import(path: &Path, node: &Node) -> Result<(), CliError> {
     }
     // Mosquitto passes on a QoS 2 message when its client releases it, Hermod when it comes.
     let mut unreleased = Vec::new();
-    for (number, (client_id, session)) in (1..).zip(sessions) {
+    for (number, (client_id, mut session)) in (1..).zip(sessions) {
         if session.expires_at > 0 && session.expires_at <= sender.now {
             continue;
+        }
+        // Mosquitto's default for `local_clientid`.
+        let is_bridge = client_id.starts_with("local.");
+        if is_bridge && session.expiry_secs == 0 && !has_bridges(node)? {
+            keep_for_bridge(&mut session);
         }
         if session.expiry_secs == 0 && session.incoming.is_empty() {
             let (client, waiting) = (&client_id, count(session.outgoing.len() as u64, "waiting message"));
@@ -69,8 +76,7 @@ pub(super) fn import(path: &Path, node: &Node) -> Result<(), CliError> {
             ));
             continue;
         }
-        // Mosquitto's default for `local_clientid`.
-        if client_id.starts_with("local.") {
+        if is_bridge {
             output::warn(format_args!(
                 "client {client_id:?} seems to be a bridge, with {}. Only `hermod bridge` can resume its session, and only \
                  if it logs in as the user that `hermod sessions` shows. Otherwise, end the session with `hermod client \
@@ -101,6 +107,22 @@ pub(super) fn import(path: &Path, node: &Node) -> Result<(), CliError> {
         output::note("Mosquitto does not store shared subscriptions: their clients must subscribe again");
     }
     Ok(())
+}
+
+/// Returns whether the cluster runs bridges itself. They have sessions of their own.
+fn has_bridges(node: &Node) -> Result<bool, CliError> {
+    Ok(node.get("/api/v1/bridges")?.as_array().is_some_and(|bridges| !bridges.is_empty()))
+}
+
+/// Lets the session of a bridge queue messages until `hermod bridge` resumes it, which is only after other clients are
+/// admitted. The stored username is for the remote broker, and the bridge has no QoS 2.
+fn keep_for_bridge(session: &mut Session) {
+    (session.expiry_secs, session.user) = (BRIDGE_EXPIRY_SECS, None);
+    session.outgoing.retain(|queued| !queued.is_released());
+    session.outgoing.iter_mut().for_each(|queued| queued.qos = queued.qos.min(1));
+    for Subscription { options, .. } in &mut session.subscriptions {
+        *options = *options & !3 | (*options & 3).min(1);
+    }
 }
 
 enum Failure {
