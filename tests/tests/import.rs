@@ -3,7 +3,7 @@
 use base64ct::{Base64, Encoding};
 use hermod_tests::lab::{Cluster, ClusterSetup, Net};
 use hermod_tests::wire::{self, Connect, Level};
-use hermod_tests::{Client, Node, NodeSetup, Peer, Tool, free_port, hermod, wait_until};
+use hermod_tests::{Client, Node, NodeSetup, Peer, Tool, free_port, hermod, http, wait_until};
 use rustix::process::Signal;
 use serde_json::json;
 use std::io;
@@ -343,5 +343,17 @@ fn an_external_bridge_forwards_the_queue_of_mosquittos_bridge_and_the_messages_s
     std::fs::write(&file, keys.to_string())?;
     let _bridge = Tool::start(hermod()?, &["bridge", &file.to_string_lossy()])?;
     assert_eq!([center.message()?.payload, center.message()?.payload], ["before", "after"]);
+    Ok(())
+}
+
+#[test]
+fn the_larger_bodies_of_imports_are_not_read_for_a_tenants_token() -> io::Result<()> {
+    let node = Node::start_default()?;
+    let new = json!({"name": "ann", "role": "administer", "tenant": "acme"}).to_string();
+    let created: serde_json::Value = serde_json::from_str(&node.ask("POST /api/v1/tokens", &[], &new)?.1)?;
+    let bearer = format!("Bearer {}", created["token"].as_str().unwrap_or_default());
+    let status = |body: &str| http(node.http(), "POST /api/v1/import", &[("Authorization", &bearer)], body, LIMIT);
+    assert_eq!(status(r#"{"source": "0123456789abcdef"}"#)?.0, 403);
+    assert_eq!(status(&" ".repeat((64 << 20) + 1))?.0, 413);
     Ok(())
 }

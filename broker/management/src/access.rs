@@ -3,9 +3,10 @@
 //!
 //! The token of a tenant gets in only through [`enter`], which confines the request to this tenant.
 
+use crate::api::BODY_MAX;
 use crate::{AskError, Management, Problem};
 use axum::body::{Body, Bytes};
-use axum::extract::{ConnectInfo, FromRequest, FromRequestParts, Request, State};
+use axum::extract::{ConnectInfo, DefaultBodyLimit, FromRequest, FromRequestParts, Request, State};
 use axum::http::HeaderMap;
 use axum::http::request::Parts;
 use axum::middleware::Next;
@@ -124,7 +125,12 @@ pub(crate) async fn recheck_writer(
 /// after it.
 async fn receive(management: &Management, needs: Role, parts: Parts, body: Body) -> Result<(Caller, Request), Problem> {
     let caller = management.gate.open_for_tenants(needs, address(&parts)?, &parts.headers)?;
-    let body = Bytes::from_request(Request::from_parts(parts.clone(), body), &()).await;
+    let mut request = Request::from_parts(parts.clone(), body);
+    // The routes that allow larger bodies refuse the token of a tenant, but only afterwards.
+    if caller.is_confined {
+        DefaultBodyLimit::max(BODY_MAX).apply(&mut request);
+    }
+    let body = Bytes::from_request(request, &()).await;
     let body = body.map_err(|rejection| Problem::Refused(rejection.status(), rejection.body_text()))?;
     Ok((caller, Request::from_parts(parts, Body::from(body))))
 }
