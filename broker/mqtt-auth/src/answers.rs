@@ -244,6 +244,14 @@ impl Answers {
         }
     }
 
+    /// Ends a cached denial, so that only a new answer of the service can deny the action again.
+    pub fn expire_denial(&self, client: &Principal, action: &Action) {
+        let (question, now) = (self.question(client, action), Instant::now());
+        if let Some(known) = self.known.lock().get_mut(&question).filter(|known| known.ruling == Ruling::Denied) {
+            (known.ends, known.is_cacheable) = (now, false);
+        }
+    }
+
     /// Decides again about an action for which no client waits. Waits for the service if the answer is not known or
     /// ends soon, because renewals in the background would escape [`Self::REVIEWS_MAX`].
     pub async fn review(&self, client: &Principal, action: &Action) -> Ruling {

@@ -59,6 +59,10 @@ pub(super) struct Precheck {
 
 impl Precheck {
     async fn ask(client: &Principal, entries: &[SubscribeEntry]) -> Self {
+        // A denial deletes the queue, and a cached one may be older than the grant that another node has got.
+        if let Some(answers) = client.answers() {
+            entries.iter().flat_map(subscribing).for_each(|action| answers.expire_denial(client, &action));
+        }
         let rulings = ask_subscriptions(client, entries).await;
         Self { rulings: entries.iter().map(Self::key).zip(rulings).collect(), ends: Instant::now() + PRECHECK_LASTS }
     }
@@ -468,6 +472,8 @@ mod tests {
         denies: AtomicBool,
         denies_will: AtomicBool,
         is_slow: AtomicBool,
+        /// Whether denials may be cached. Other responses never are.
+        has_lasting_denials: AtomicBool,
         /// Whether the service fails instead of allowing an action.
         fails: AtomicBool,
         failures: AtomicUsize,
@@ -496,7 +502,8 @@ mod tests {
             if self.0.is_slow.load(Ordering::Relaxed) {
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
-            Ok(Verdict { allow, valid_for: Some(Duration::ZERO) })
+            let lasts = !allow && self.0.has_lasting_denials.load(Ordering::Relaxed);
+            Ok(Verdict { allow, valid_for: (!lasts).then_some(Duration::ZERO) })
         }
     }
 
@@ -788,6 +795,28 @@ mod tests {
             until("the will is pending", || wills() == 1).await;
             assert_unavailable(&cluster, node, persistent(Version::V5, "device")).await;
             assert_eq!(wills(), 1);
+        }
+    }
+
+    #[tokio::test]
+    async fn a_cached_denial_removes_no_stored_subscription() {
+        for has_outage in [false, true] {
+            let (cluster, policy) = start().await;
+            subscribe_and_leave(&cluster, "device", &["secret"]).await;
+            publish_all(&cluster, &["secret"]).await;
+            policy.has_lasting_denials.store(true, Ordering::Relaxed);
+            policy.denies.store(true, Ordering::Relaxed);
+            let mut other = cluster.connect(0, clean(Version::V5, "other")).await;
+            other.ask_for("secret", QoS::AtLeastOnce).await;
+            assert!(matches!(other.answer().await, Some(Packet::SubAck(ack)) if ack.reason_codes[0].is_error()));
+            policy.denies.store(false, Ordering::Relaxed);
+            if has_outage {
+                policy.fails.store(true, Ordering::Relaxed);
+                assert_unavailable(&cluster, 0, persistent(Version::V5, "device")).await;
+                assert_eq!(cluster.members[0].node.inbox.stats().queued_messages, 1);
+            } else {
+                assert_eq!(cluster.connect(0, persistent(Version::V5, "device")).await.payload().await, "secret");
+            }
         }
     }
 

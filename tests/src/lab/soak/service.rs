@@ -30,6 +30,8 @@ pub(super) struct Service(Arc<State>);
 struct State {
     /// Whether authorization fails. Authentication still works.
     fails: AtomicBool,
+    /// Whether all subscriptions are denied.
+    denies: AtomicBool,
     /// Whether the responses about retained messages, and the first one about a filter in `slow/`, are held back.
     holds: AtomicBool,
     /// Number of requests that have failed or were held back.
@@ -49,10 +51,13 @@ impl Service {
     fn authorize(&self, request: &Value) -> &'static str {
         // A node treats any response other than `true` or `false` as a failure.
         const FAILURE: &str = "unavailable";
-        let State { fails, holds, disturbed } = &*self.0;
+        let State { fails, denies, holds, disturbed } = &*self.0;
         if fails.load(Ordering::SeqCst) {
             disturbed.fetch_add(1, Ordering::SeqCst);
             return FAILURE;
+        }
+        if denies.load(Ordering::SeqCst) && !request["sub"].is_null() {
+            return "false";
         }
         let is_marked = request["sub"]["topicFilter"].as_str().is_some_and(|filter| filter.starts_with("slow/"));
         let is_slow = request["pub"]["isRetained"] == true || (is_marked && self.disturbed() == 0);
@@ -118,7 +123,37 @@ pub(super) fn resume_during_outage(site: &mut Site<'_>) -> io::Result<()> {
         require_nothing(site, read(reader), "a resumed session that the service can't authorize")?;
     }
     site.service.fail(false);
-    site.insist(&["tenant", "delete", &tenant, "--yes"])
+    site.insist(&["tenant", "delete", &tenant, "--yes"])?;
+    resume_after_grant(site, &format!("{tenant}-granted"), here, there)
+}
+
+/// Resumes a session at a node that has cached a denial from before its subscription. The queue must be intact (P1).
+fn resume_after_grant(site: &mut Site<'_>, tenant: &str, here: SocketAddr, there: SocketAddr) -> io::Result<()> {
+    const PAYLOAD: &str = "queued after the grant";
+    add_user(site, tenant)?;
+    let name = tenant.to_owned();
+    let resume = move |mqtt: SocketAddr| login(mqtt, &name, Connect::persistent(Level::V5, "reader"));
+    let (early, later) = (resume.clone(), resume.clone());
+    site.service.0.denies.store(true, Ordering::SeqCst);
+    site.retry(move |_, _| early(there)?.subscribe("secret", 1))?;
+    site.service.0.denies.store(false, Ordering::SeqCst);
+    site.retry(move |_, _| {
+        let mut reader = later(here)?;
+        subscribe(&mut reader, "secret")?;
+        reader.disconnect()
+    })?;
+    publish(site, tenant, PAYLOAD)?;
+    let mut reader = None;
+    site.require(Breach::Lost, TIMEOUT, |_| {
+        let messages = reader.as_mut().and_then(|reader: &mut Client| reader.drain().ok());
+        if messages.is_none() {
+            reader = resume(there).ok();
+            reader.iter_mut().for_each(Client::leave_messages_queued);
+        }
+        let is_queued = messages.into_iter().flatten().any(|message| message.payload == PAYLOAD);
+        Ok((!is_queued).then(|| "an outdated denial has removed a queued message".to_owned()))
+    })?;
+    site.insist(&["tenant", "delete", tenant, "--yes"])
 }
 
 /// Bans a user, and deletes a tenant, while their retained messages wait for the service. None may be stored.
