@@ -96,7 +96,9 @@ pub(super) fn import<'a>(
                     Mosquitto 2.1; if such clients relied on it in Mosquitto 2.0, give their users `topic` lines";
         imported.notes.push(note.to_owned());
     }
-    Ok(listeners.iter().find_map(Listener::local_url))
+    // A bridge of Mosquitto needs no password, and its imported session is anonymous.
+    let anonymous = listeners.iter().zip(&logins).filter(|(_, logins)| logins.is_anonymous).map(|(it, _)| it);
+    Ok(anonymous.chain(&listeners).find_map(Listener::local_url))
 }
 
 /// Returns the listeners for MQTT that have a TCP port, or the one with `wanted`. Reports the settings of the others.

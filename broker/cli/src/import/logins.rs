@@ -9,7 +9,7 @@ use std::path::Path;
 /// Users and access rules in the form of Hermod.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Logins {
-    is_anonymous: bool,
+    pub(super) is_anonymous: bool,
     /// Providers of authentication in YAML.
     providers: Vec<String>,
     users_file: Option<String>,

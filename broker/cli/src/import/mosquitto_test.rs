@@ -308,6 +308,14 @@ fn a_listener_never_becomes_more_open() {
 }
 
 #[test]
+fn a_bridge_connects_to_an_anonymous_listener_if_there_is_one() {
+    let conf = "per_listener_settings true\nlistener 1883\npassword_file passwd\nlistener 1884\nallow_anonymous true\n\
+                connection up\naddress a\ntopic # out\n";
+    let file = converted(conf, None).unwrap().0.bridges[0].1.to_string();
+    assert!(file.contains("mqtt://127.0.0.1:1884"), "{file}");
+}
+
+#[test]
 fn bridged_topics_with_a_prefix_come_first() {
     let conf = "connection up\naddress a\ntopic # out 1\ntopic alarm/# out 1 \"\" hall/\ntopic alarm/1 out 1 a/\n";
     let file = converted(conf, None).unwrap().0.bridges[0].1.to_string();

@@ -78,9 +78,10 @@ pub(super) fn import(path: &Path, node: &Node) -> Result<(), CliError> {
         }
         if is_bridge {
             output::warn(format_args!(
-                "client {client_id:?} seems to be a bridge, with {}. Only `hermod bridge` can resume its session, and only \
-                 if it logs in as the user that `hermod sessions` shows. Otherwise, end the session with `hermod client \
-                 --end-session`, and let Mosquitto deliver the messages",
+                "client {client_id:?} seems to be a bridge, with {}. Only `hermod bridge` can resume its session. If it is \
+                 refused with 0x85, log it in as the user that `hermod sessions` shows, or for `-`, at an anonymous \
+                 listener. Otherwise, end the session with `hermod client --end-session`, and let Mosquitto deliver the \
+                 messages",
                 count(session.outgoing.len() as u64, "waiting message")
             ));
         }
