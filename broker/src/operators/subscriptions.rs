@@ -6,6 +6,7 @@ use bytestring::ByteString;
 use dist_worker::api::Route;
 use hermod_data_path::delivery::detach;
 use hermod_data_path::delivery::node::Node;
+use hermod_data_path::delivery::routes::SessionRoutes;
 use hermod_data_path::records::events::EventClient;
 use hermod_data_path::tenants::quotas::{Quota, Shortage};
 use inbox_api::{Adopts, Attach, Detach, InboxView, WillFate};
@@ -124,10 +125,10 @@ async fn of_sleeper(
             Ok(_) => node.dist.renew(route).await.map_err(NotChanged::failed),
             Err(error) => Err(NotChanged::failed(error)),
         },
-        None => match node.inbox.unsubscribe(&id, version, vec![filter]).await {
-            Ok(_) => node.dist.remove(route).await.map_err(NotChanged::failed),
-            Err(error) => Err(NotChanged::failed(error)),
-        },
+        None => {
+            let routes = SessionRoutes { node: &node, id: &id, version, lineage: None };
+            routes.unsubscribe(&[filter]).await.map(drop).map_err(NotChanged::failed)
+        }
     };
     let detach = Detach { inbox: id, version, expiry_secs: None, will: WillFate::Discard };
     let (first, tried) = oneshot::channel::<()>();

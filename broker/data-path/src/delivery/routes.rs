@@ -1,8 +1,11 @@
 //! Writes the replicated subscription routes (crate `dist-worker`), which lead from topic filters to their subscribers.
 //! `own.rs` writes the routes that lead to this node, and `inboxes.rs` those that lead to persistent sessions.
+//! `session.rs` changes the routes of one such session together with its subscriptions.
 
 mod inboxes;
 mod own;
+mod session;
 
 pub use inboxes::{Ended, RouteSearch, ensure_routes, repair_routes, run_adopted, run_ended};
 pub use own::{OwnRoutes, RouteKeeper, run_own_routes};
+pub use session::SessionRoutes;

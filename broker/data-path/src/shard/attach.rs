@@ -11,6 +11,7 @@ use crate::delivery::confirmation::FRESH_WAIT;
 use crate::delivery::connections::{Announcement, ClientConnection, ConnectionNumber};
 use crate::delivery::latest_connections::{PublisherConnection, SETTLES};
 use crate::delivery::live::SessionRef;
+use crate::delivery::routes::SessionRoutes;
 use crate::delivery::routing::DeliveryPath;
 use crate::delivery::waiting::{Superseded, Turn};
 use crate::records::refusals::Reason;
@@ -446,6 +447,11 @@ impl Shard {
             Some(client) => Box::pin(self.review_stored(me, &client, &id, lineage, &mut attached, precheck)).await,
             None => Review::Passed,
         };
+        // A review that doesn't pass leaves no subscriptions here.
+        if let Some(version) = attached.version.filter(|_| !attached.subscriptions.is_empty()) {
+            let routes = SessionRoutes { node: &self.node, id: &id, version, lineage };
+            Box::pin(routes.add_missing(&attached.subscriptions)).await;
+        }
         Ok(Opened { attached, review })
     }
 

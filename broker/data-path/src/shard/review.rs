@@ -5,12 +5,12 @@ use super::Shard;
 use super::ask::{ask_subscriptions, publishing, subscribing};
 use super::connection::Conn;
 use crate::delivery::live::SessionRef;
+use crate::delivery::routes::SessionRoutes;
 use crate::delivery::routing::{Filters, Member, Passing};
 use crate::records::counters;
 use crate::records::refusals::Reason;
 use base_kv_api::RangeId;
 use base_types::{ClientKey, QoS, SubscriptionFilter, SubscriptionOptions, TopicName};
-use dist_worker::api::Route;
 use futures_util::{StreamExt, stream};
 use inbox_api::{Attached, Commit, Entry, Giver, InboxError, PACKET_IDS, SessionVersion, WillFate};
 use mqtt_auth::{Action, Answers, Principal, Ruling};
@@ -113,6 +113,14 @@ impl Conn {
         } else if let Some(rare) = &mut self.rare {
             rare.remembered.remove(filter);
         }
+    }
+
+    /// Returns a subscription of a persistent session, with the options that are needed later.
+    pub(super) fn subscription(&self, filter: &SubscriptionFilter) -> Option<SubscribeEntry> {
+        let text = self.subscriptions.filters.get(&*filter.to_text())?;
+        let usual = SubscriptionOptions { qos: QoS::AtLeastOnce, ..SubscriptionOptions::default() };
+        let remembered = self.rare.as_ref().and_then(|rare| rare.remembered.0.get(text));
+        Some(SubscribeEntry { filter: filter.detached(), options: remembered.map_or(usual, |entry| entry.options) })
     }
 
     /// Returns the subscription identifiers with which a persistent session gets all messages on a topic. Returns
@@ -380,21 +388,12 @@ struct Withdrawal<'a> {
 impl Withdrawal<'_> {
     /// Removes the subscriptions, and their messages. Adds to `abandoned` as [`Self::drop_messages`] does.
     async fn perform(&self, abandoned: &mut Vec<u64>) -> Result<(), InboxError> {
-        let Self { shard: Shard { node, .. }, id, version, denied, .. } = self;
-        let route = |filter: &SubscriptionFilter| {
-            Route::to_inbox((*id).clone(), (*version).into(), filter.clone(), SubscriptionOptions::default())
-        };
-        let remove_routes = async || {
-            node.confirm_lineage(id, self.lineage).await?;
-            let removed = node.dist.remove(denied.iter().map(route).collect()).await;
-            removed.map_err(|error| InboxError::Unavailable { cause: error.to_string() })
-        };
-        remove_routes().await?;
-        let checked = self.drop_messages(self.session.first_seq, abandoned).await?;
-        // The subscriptions stay until now, so that the next review finds them if a step has failed.
-        node.inbox.unsubscribe(id, *version, denied.clone()).await?;
-        // A restore may have added routes and messages for them meanwhile.
-        remove_routes().await?;
+        let Self { shard: Shard { node, .. }, id, version, lineage, session, .. } = *self;
+        let mut checked = session.first_seq;
+        // The subscriptions stay until their messages are gone, so that the next review finds them after a failure.
+        let drop_messages = async { self.drop_messages(checked, abandoned).await.map(|next| checked = next) };
+        SessionRoutes { node, id, version, lineage }.unsubscribe_after(&self.denied, drop_messages).await?;
+        // A restore may have added messages for them meanwhile.
         self.drop_messages(checked, abandoned).await.map(drop)
     }
 
@@ -796,6 +795,23 @@ mod tests {
             assert_unavailable(&cluster, node, persistent(Version::V5, "device")).await;
             assert_eq!(wills(), 1);
         }
+    }
+
+    #[tokio::test]
+    async fn a_subscription_keeps_its_route_if_a_newer_connection_overtakes_its_withdrawal() {
+        let (cluster, policy) = start_uncached(2).await;
+        let member = &cluster.members[0];
+        subscribe_and_leave(&cluster, "device", &["secret"]).await;
+        policy.denies.store(true, Ordering::Relaxed);
+        member.to_routes.doom("secret", Fate::Late);
+        let _denied = Device::begin(member.at, persistent(Version::V5, "device")).await;
+        until("the withdrawal has begun", || member.to_routes.has_come()).await;
+        policy.denies.store(false, Ordering::Relaxed);
+        let mut device = cluster.connect(1, persistent(Version::V5, "device")).await;
+        member.to_routes.release().await;
+        until("the route is back", || member.node.dist.route_count() == 1).await;
+        publish_all(&cluster, &["secret"]).await;
+        assert_eq!(device.payload().await, "secret");
     }
 
     #[tokio::test]

@@ -7,12 +7,12 @@ use super::subscribe::OF_OPERATOR;
 use super::subscribe_order::Turn;
 use super::takeover::taken_over;
 use crate::delivery::live::SessionRef;
+use crate::delivery::routes::SessionRoutes;
 use crate::records::counters;
-use base_types::{ClientKey, SubscriptionFilter, SubscriptionOptions};
-use dist_worker::api::Route;
+use base_types::{ClientKey, SubscriptionFilter};
 use inbox_api::{InboxError, SessionVersion};
 use mqtt_codec::ReasonCode;
-use mqtt_session::{Event, OpId, UnsubscribeOutcome};
+use mqtt_session::{Event, OpId, SubscribeEntry, UnsubscribeOutcome};
 use std::rc::Rc;
 use tracing::debug;
 
@@ -37,6 +37,8 @@ impl Shard {
         let request = Request { op, denied };
         let is_stored = conn.session.has_inbox();
         let turn = conn.subscriptions.begin(filters.iter().filter(|_| is_stored));
+        let routed = filters.iter().filter(|filter| is_stored && filter.stream().is_none());
+        let had = routed.filter_map(|filter| conn.subscription(filter)).collect();
         let existed = filters.iter().map(|filter| conn.subscriptions.filters.remove(&*filter.to_text())).collect();
         if let Some(rare) = &mut conn.rare {
             filters.iter().for_each(|filter| rare.remembered.remove(filter));
@@ -45,7 +47,7 @@ impl Shard {
         if conn.session.has_inbox()
             && let Some(inbox) = conn.inbox()
         {
-            self.unsubscribe_inbox((conn.me, turn), inbox, request, filters);
+            self.unsubscribe_inbox((conn.me, turn), inbox, request, filters, had);
         } else {
             self.unsubscribe_live(conn, turn, request, &filters, existed);
         }
@@ -98,40 +100,47 @@ impl Shard {
         (id, version): (ClientKey, SessionVersion),
         request: Request,
         filters: Vec<SubscriptionFilter>,
+        had: Vec<SubscribeEntry>,
     ) {
         let shard = Rc::clone(self);
         self.spawn_for(me, async move {
             let filters: Vec<_> = filters.iter().map(SubscriptionFilter::detached).collect();
-            let route = |filter: &SubscriptionFilter| {
-                Route::to_inbox(id.clone(), version.into(), filter.clone(), SubscriptionOptions::default())
-            };
-            let routes = filters.iter().map(route).collect();
             turn.may_commit().await;
-            let lineage = shard.node.inbox.lineage_of(&id);
-            // The stored session is changed first, because its store knows whether this connection still owns the
-            // session. Also, a route that remains only costs superfluous messages, while a missing route would lose
-            // wanted ones.
-            let removed = match shard.node.inbox.unsubscribe(&id, version, filters.clone()).await {
+            let routes =
+                SessionRoutes { node: &shard.node, id: &id, version, lineage: shard.node.inbox.lineage_of(&id) };
+            let outcomes = match routes.unsubscribe(&filters).await {
+                Ok(existed) => existed.into_iter().map(outcome).collect(),
                 Err(InboxError::Fenced) => {
                     shard.dispatch(me, taken_over());
                     return;
                 }
-                Ok(existed) => match shard.node.confirm_lineage(&id, lineage).await {
-                    Ok(()) => shard.node.dist.remove(routes).await.map(|()| existed).map_err(|e| e.to_string()),
-                    Err(error) => Err(error.to_string()),
-                },
-                Err(error) => Err(error.to_string()),
-            };
-            let outcomes = match removed {
-                Ok(existed) => existed.into_iter().map(outcome).collect(),
                 Err(error) => {
-                    debug!(client = %id.client, error, "refused UNSUBSCRIBE: the change could not be committed");
+                    debug!(client = %id.client, %error, "refused UNSUBSCRIBE: the change could not be committed");
+                    shard.keep_subscriptions(me, had);
                     vec![UnsubscribeOutcome::Refused(ReasonCode::UnspecifiedError); filters.len()]
                 }
             };
             turn.wait().await;
             shard.unsubscribed(me, request, outcomes);
         });
+    }
+
+    /// Lists subscriptions again whose removal has failed, because they may still deliver, and so must be reviewed.
+    fn keep_subscriptions(self: &Rc<Self>, me: SessionRef, entries: Vec<SubscribeEntry>) {
+        let Some(conn) = self.find(me) else { return };
+        let withdrawn = {
+            let mut conn = conn.borrow_mut();
+            for SubscribeEntry { filter, options } in entries {
+                if conn.subscriptions.filters.insert(filter.to_text().into()) {
+                    conn.remember_options(&filter, options);
+                }
+            }
+            // The rules may have changed meanwhile.
+            self.has_revoked_subscription(&mut conn).then(|| conn.subscription_is_withdrawn())
+        };
+        if let Some(event) = withdrawn {
+            self.dispatch_to(&conn, event);
+        }
     }
 
     fn unsubscribed(
@@ -161,9 +170,9 @@ fn outcome(existed: bool) -> UnsubscribeOutcome {
 
 #[cfg(test)]
 mod tests {
-    use crate::testing::{Cluster, clean, persistent, publish};
+    use crate::testing::{Cluster, Fate, clean, persistent, publish, until};
     use base_types::{PacketId, QoS};
-    use mqtt_auth::{Access, AccessConfig, Anonymous, ProviderSpec};
+    use mqtt_auth::{Access, AccessConfig, Anonymous, ClusterRules, ProviderSpec};
     use mqtt_codec::{Packet, ReasonCode, Unsubscribe, Version};
     use retain_store::RetainConfig;
 
@@ -173,6 +182,49 @@ mod tests {
         "groups": [{"groupname": "guests", "roles": [{"rolename": "guest"}]}],
         "roles": [{"rolename": "guest", "acls": [{"acltype": "unsubscribePattern", "topic": "alarm/+", "allow": false}]}]
     }"#;
+
+    #[tokio::test]
+    async fn no_route_outlasts_its_subscription_if_the_removal_is_interrupted() {
+        let cluster = Cluster::start(1).await;
+        let (member, mut device) = (&cluster.members[0], cluster.connect(0, persistent(Version::V5, "device")).await);
+        device.subscribe("news", QoS::AtLeastOnce).await;
+        member.to_inboxes.doom("news", Fate::Unheard);
+        device.ask_to_unsubscribe("news").await;
+        until("the subscription is removed", || member.node.inbox.stats().subscriptions.all == 0).await;
+        assert_eq!(member.node.dist.route_count(), 0);
+    }
+
+    #[tokio::test]
+    async fn a_subscription_whose_removal_has_failed_delivers_until_it_is_revoked() {
+        let cluster = Cluster::start(1).await;
+        let (member, mut device) = (&cluster.members[0], cluster.connect(0, persistent(Version::V5, "device")).await);
+        device.subscribe("news/#", QoS::AtLeastOnce).await;
+        member.to_inboxes.doom("news/#", Fate::Refused);
+        device.ask_to_unsubscribe("news/#").await;
+        assert!(matches!(device.answer().await, Some(Packet::UnsubAck(ack)) if ack.reason_codes[0].is_error()));
+        let mut publisher = cluster.connect(0, clean(Version::V5, "publisher")).await;
+        publisher.publish(publish("news/1", "still here", QoS::AtLeastOnce, 1)).await;
+        assert_eq!(device.payload().await, "still here");
+        let rules = "rules: [{deny: subscribe, topics: 'news/#', exact: true}, {allow: all, topics: '#'}]";
+        member.node.access.set_cluster_rules(ClusterRules::parse(rules).unwrap());
+        member.node.recheck_access();
+        member.node.shards_have_delivered().await;
+        publisher.publish(publish("news/2", "revoked", QoS::AtLeastOnce, 2)).await;
+        let end = device.read().await;
+        assert!(matches!(&end, Some(Packet::Disconnect(it)) if it.reason_code == ReasonCode::NotAuthorized), "{end:?}");
+    }
+
+    #[tokio::test]
+    async fn a_resumed_session_gets_back_a_missing_route() {
+        let cluster = Cluster::start(1).await;
+        let mut device = cluster.connect(0, persistent(Version::V5, "device")).await;
+        device.subscribe("news", QoS::AtLeastOnce).await;
+        assert_eq!(cluster.members[0].node.dist.sweep(&|_, _, _| false).await.unwrap(), 1);
+        let mut device = cluster.connect(0, persistent(Version::V5, "device")).await;
+        let mut publisher = cluster.connect(0, clean(Version::V5, "publisher")).await;
+        publisher.publish(publish("news", "new", QoS::AtLeastOnce, 1)).await;
+        assert_eq!(device.payload().await, "new");
+    }
 
     #[tokio::test]
     async fn a_subscription_stays_if_a_rule_denies_its_removal() {
