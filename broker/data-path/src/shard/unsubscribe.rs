@@ -199,7 +199,7 @@ mod tests {
         let cluster = Cluster::start(1).await;
         let (member, mut device) = (&cluster.members[0], cluster.connect(0, persistent(Version::V5, "device")).await);
         device.subscribe("news/#", QoS::AtLeastOnce).await;
-        member.to_inboxes.doom("news/#", Fate::Refused);
+        member.to_routes.doom("news", Fate::Refused);
         device.ask_to_unsubscribe("news/#").await;
         assert!(matches!(device.answer().await, Some(Packet::UnsubAck(ack)) if ack.reason_codes[0].is_error()));
         let mut publisher = cluster.connect(0, clean(Version::V5, "publisher")).await;

@@ -389,19 +389,21 @@ mod tests {
             *member.to_inboxes.id.lock() = Some(recovered);
             if subscribes {
                 device.ask_for("b", QoS::AtLeastOnce).await;
+                while subscriptions(node, None, None).await.unwrap().subscriptions.len() == 1 {
+                    tokio::task::yield_now().await;
+                }
+                assert_eq!(node.dist.route_count(), count);
+                *member.to_inboxes.id.lock() = Some(original);
             } else {
+                // This begins with the route, so it changes no subscription either.
                 device.ask_to_unsubscribe("a").await;
             }
-            while subscriptions(node, None, None).await.unwrap().subscriptions.len() == 1 {
-                tokio::task::yield_now().await;
-            }
-            assert_eq!(node.dist.route_count(), count);
-            *member.to_inboxes.id.lock() = Some(original);
             match device.answer().await {
                 Some(Packet::SubAck(ack)) => assert!(ack.reason_codes[0].is_error()),
                 Some(Packet::UnsubAck(ack)) => assert!(ack.reason_codes[0].is_error()),
                 other => panic!("not refused: {other:?}"),
             }
+            assert_eq!(node.dist.route_count(), count);
         }
     }
 
