@@ -77,8 +77,14 @@ impl HttpService {
 
     /// Asks the service about a client. Also returns the time for which the answer is valid.
     async fn ask(&self, user: &str, json: String) -> (Answer, Option<Duration>) {
-        let question =
-            Question { path: "auth", user, headers: Vec::new(), json, deadline: Instant::now() + line::DEADLINE };
+        let question = Question {
+            path: "auth",
+            tenant: "",
+            user,
+            headers: Vec::new(),
+            json,
+            deadline: Instant::now() + line::DEADLINE,
+        };
         let refusal = match self.line.ask(question, |reply| Ok((login::decision(reply)?, reply.max_age))).await {
             Ok((decision, valid_for)) => match decision.and_then(|accepted| self.grant(accepted)) {
                 Ok(grant) => return (Answer::Accept(grant), valid_for),
@@ -159,7 +165,7 @@ impl Ask for Check {
                 };
             Ok(Verdict { allow, valid_for: reply.max_age })
         };
-        let question = Question { path: "check", user, headers, json: question(action).to_string(), deadline };
+        let question = Question { path: "check", tenant, user, headers, json: question(action).to_string(), deadline };
         let answer = self.0.ask(question, parse).await;
         answer.map_err(|_| "the HTTP service gives no answer".into())
     }
@@ -291,6 +297,25 @@ mod tests {
         let (first, second) = tokio::join!(logins(), logins());
         assert!([first, second].iter().all(|answer| matches!(answer, Answer::Refuse(Refusal::Unavailable))));
         assert_eq!((start.elapsed().as_secs(), ASKED.load(Ordering::Relaxed)), (DEADLINE.as_secs(), 7));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_busy_tenant_delays_the_checks_of_another_one_by_one_request() {
+        let fetch: Fetch = |_| {
+            Box::pin(async {
+                tokio::time::sleep(Duration::from_millis(100)).await;
+                Ok(reply(200, "true"))
+            })
+        };
+        let check = Arc::new(Check(Arc::new(Line::new("http://auth.example".parse().unwrap(), fetch))));
+        let ask = |tenant: &'static str| {
+            let (check, action) = (Arc::clone(&check), Action::Subscribe { filter: "a".into(), qos: QoS::AtMostOnce });
+            tokio::spawn(async move { check.ask(&TenantId::new(tenant).unwrap(), None, &action).await.is_ok() })
+        };
+        let _busy: Vec<_> = (0..5000).map(|_| ask("busy")).collect();
+        tokio::time::sleep(Duration::from_millis(50)).await;
+        let start = Instant::now();
+        assert!(ask("quiet").await.unwrap() && start.elapsed() <= Duration::from_millis(200), "{:?}", start.elapsed());
     }
 
     #[tokio::test(start_paused = true)]

@@ -4,7 +4,8 @@ pub(super) use crate::answers::DEADLINE;
 use crate::registry::{Fetch, Reply, Request};
 use base_http::{Url, authority};
 use parking_lot::Mutex;
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashMap};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};
@@ -14,7 +15,7 @@ use tracing::{info, warn};
 const FOR_SERVICE: Duration = Duration::from_secs(1);
 /// Number of questions that are open at the same time. Further ones wait for their turn.
 const OPEN_MAX: usize = 64;
-/// Number of questions that may wait. Further ones are refused.
+/// Number of questions that may wait in each [`Lane`]. Further ones are refused.
 const WAITING_MAX: usize = 65_536;
 /// Number of different users without an answer after which the service gets only one question in each [`TRY_EVERY`].
 /// One device can't cause that, even if the service hangs at its credentials.
@@ -34,6 +35,8 @@ pub(super) enum NoAnswer {
 pub(super) struct Question<'a> {
     /// Last part of the path.
     pub(super) path: &'static str,
+    /// Tenant that the question is about; empty for a login.
+    pub(super) tenant: &'a str,
     /// User whom the question is about.
     pub(super) user: &'a str,
     pub(super) headers: Vec<(&'static str, String)>,
@@ -47,9 +50,16 @@ pub(super) struct Line {
     url: Url,
     fetch: Fetch,
     open: Semaphore,
+    lanes: Mutex<HashMap<String, Weak<Lane>>>,
+    health: Mutex<Health>,
+}
+
+/// Questions of one tenant. At most [`OPEN_MAX`] of them are ahead of another tenant's question (P13).
+struct Lane {
     /// Counts questions that are open or wait.
     waiting: Semaphore,
-    health: Mutex<Health>,
+    /// Counts questions that are open, or wait together with those of other tenants.
+    front: Semaphore,
 }
 
 #[derive(Debug, Default)]
@@ -63,19 +73,32 @@ struct Health {
 
 impl Line {
     pub(super) fn new(url: Url, fetch: Fetch) -> Self {
-        let (open, waiting) = (Semaphore::new(OPEN_MAX), Semaphore::new(WAITING_MAX));
-        Self { url, fetch, open, waiting, health: Mutex::default() }
+        Self { url, fetch, open: Semaphore::new(OPEN_MAX), lanes: Mutex::default(), health: Mutex::default() }
+    }
+
+    fn lane(&self, tenant: &str) -> Arc<Lane> {
+        let mut lanes = self.lanes.lock();
+        lanes.get(tenant).and_then(Weak::upgrade).unwrap_or_else(|| {
+            let lane = Arc::new(Lane { waiting: Semaphore::new(WAITING_MAX), front: Semaphore::new(OPEN_MAX) });
+            if lanes.len() == lanes.capacity() {
+                lanes.retain(|_, lane| lane.strong_count() > 0);
+            }
+            lanes.insert(tenant.to_owned(), Arc::downgrade(&lane));
+            lane
+        })
     }
 
     /// Posts JSON to a path of the service, and returns the answer that `parse` reads. The caller must not add a
     /// timeout, which would cancel the request before it is recorded.
     pub(super) async fn ask<T>(
         &self,
-        Question { path, user, headers, json, deadline }: Question<'_>,
+        Question { path, tenant, user, headers, json, deadline }: Question<'_>,
         parse: impl FnOnce(&Reply) -> Result<T, String>,
     ) -> Result<T, NoAnswer> {
-        let Ok(_place) = self.waiting.try_acquire() else { return Err(NoAnswer::Busy) };
-        let Ok(Ok(_turn)) = timeout_at(deadline - FOR_SERVICE, self.open.acquire()).await else {
+        let lane = self.lane(tenant);
+        let Ok(_place) = lane.waiting.try_acquire() else { return Err(NoAnswer::Busy) };
+        let turn = async { (lane.front.acquire().await, self.open.acquire().await) };
+        let Ok(_turn) = timeout_at(deadline - FOR_SERVICE, turn).await else {
             return Err(NoAnswer::Busy);
         };
         if !self.may_try() {
