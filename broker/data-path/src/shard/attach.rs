@@ -27,7 +27,7 @@ use inbox_api::{
     Adopts, Attach, AttachError, Attached, Detach, InboxError, Ownership, QueueLimits, SessionRules, SessionVersion,
     WillFate,
 };
-use mqtt_auth::{Permissions, Principal, Ruling, UserName};
+use mqtt_auth::{Principal, Ruling, UserName};
 use mqtt_codec::ReasonCode;
 use mqtt_session::{AttachRequest, Event, SubscribeEntry};
 use std::rc::Rc;
@@ -154,7 +154,8 @@ impl Shard {
             self.node.record_will_rights(&principal, conn.identity.sent_user.as_deref(), &conn.peer, will);
         }
         conn.identity.principal = Some(principal);
-        drop_server_will(conn.identity.permissions(&self.node.access), &mut request);
+        let permissions = conn.identity.permissions(&self.node.access);
+        drop_server_will(&mut request, |will| !permissions.may_publish(&will.topic, will.qos, will.retain));
         if let Some(will) = &request.will {
             conn.rare().will_target = Some(WillTarget::of(&will.message));
             // The will is published in the commit order of the retained messages. Earlier messages of the client to the
@@ -181,10 +182,16 @@ impl Shard {
         }
         let (me, shard, turn) = (conn.me, Rc::clone(self), Some(self.take_turn(conn, &id)));
         self.spawn_for(me, async move {
-            let will = match question {
+            let mut will = match question {
                 Some((client, will)) => ask(&client, &[will]).await.pop().unwrap_or(Ruling::Denied),
                 None => Ruling::Allowed,
             };
+            if drop_server_will(&mut request, |_| will == Ruling::Denied) {
+                will = Ruling::Allowed;
+                if let Some(conn) = shard.find(me) {
+                    conn.borrow_mut().rare().will_target = None;
+                }
+            }
             let precheck = match resuming.filter(|_| will == Ruling::Allowed) {
                 Some(client) => Box::pin(shard.precheck(&client, &id)).await,
                 None => None,
@@ -662,15 +669,13 @@ impl Shard {
     }
 }
 
-/// Removes a will to a server topic (`$SYS/…`), to which clients are not allowed to publish. Bridges of Mosquitto send
-/// one by default, and work without it.
-fn drop_server_will(permissions: &Permissions, request: &mut AttachRequest) {
-    let may_not_publish = |message: &Message| {
-        message.topic.as_str().starts_with('$') && !permissions.may_publish(&message.topic, message.qos, message.retain)
-    };
-    if let Some(will) = request.will.take_if(|will| may_not_publish(&will.message)) {
-        request.will_topic = None;
-        let topic = will.message.topic.as_str();
-        debug!(client = %request.client_id, topic, "dropped the will of a client: clients are not allowed to publish to this topic");
-    }
+/// Removes a denied will to a server topic (`$SYS/…`), and returns whether there was one. Bridges of Mosquitto send one
+/// by default, and work without it.
+fn drop_server_will(request: &mut AttachRequest, is_denied: impl FnOnce(&Message) -> bool) -> bool {
+    let dropped = request.will.take_if(|will| will.message.topic.as_str().starts_with('$') && is_denied(&will.message));
+    let Some(will) = dropped else { return false };
+    request.will_topic = None;
+    let topic = will.message.topic.as_str();
+    debug!(client = %request.client_id, topic, "dropped the will of a client: clients are not allowed to publish to this topic");
+    true
 }

@@ -491,7 +491,7 @@ mod tests {
             self.0.requests.fetch_add(1, Ordering::Relaxed);
             until("the response is released", || !self.0.is_held.load(Ordering::Relaxed)).await;
             let is_secret = matches!(action, Action::Subscribe { filter, .. } if filter.ends_with("secret"));
-            let is_will = matches!(action, Action::Publish { topic, .. } if topic.as_str() == "state");
+            let is_will = matches!(action, Action::Publish { topic, .. } if topic.as_str().ends_with("state"));
             let allow = !(is_secret && self.0.denies.load(Ordering::Relaxed)
                 || is_will && self.0.denies_will.load(Ordering::Relaxed));
             if allow && self.0.fails.load(Ordering::Relaxed) {
@@ -719,6 +719,17 @@ mod tests {
         until("the session has ended", || node.inbox.holder(&key("device")).is_none()).await;
         publish_all(&cluster, &["open"]).await;
         assert_eq!(watcher.payload().await, "open");
+    }
+
+    #[tokio::test]
+    async fn a_client_is_accepted_without_a_denied_will_to_a_server_topic() {
+        let (cluster, policy) = start().await;
+        policy.denies_will.store(true, Ordering::Relaxed);
+        let mut connect = with_will(clean(Version::V5, "device"));
+        connect.will.as_mut().unwrap().topic = base_types::TopicName::new("$aws/state").unwrap();
+        let _device = cluster.connect(0, connect).await;
+        assert_eq!(policy.requests.load(Ordering::Relaxed), 1);
+        assert_eq!(cluster.members[0].node.inbox.stats().inboxes, 0);
     }
 
     #[tokio::test]
