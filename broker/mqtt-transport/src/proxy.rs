@@ -147,7 +147,7 @@ fn parse_v1(line: &[u8]) -> Result<Client, ProxyHeaderError> {
         if digits && minimal { text.parse::<u16>().map_err(|_| bad) } else { Err(bad) }
     };
     let _checked = SocketAddr::new(ip(destination)?, port(destination_port)?);
-    Ok(Client::At(SocketAddr::new(ip(source)?, port(source_port)?)))
+    Ok(Client::At(SocketAddr::new(ip(source)?.to_canonical(), port(source_port)?)))
 }
 
 /// Parses a PROXY header of version 2 (§2.2), of which the caller has already read the signature and the length.
@@ -174,7 +174,7 @@ fn parse_v2(version_command: u8, family: u8, body: &[u8]) -> Result<Client, Prox
         2 => {
             let (addresses, tlvs) = body.split_first_chunk::<36>().ok_or(short)?;
             let (ip, rest) = addresses.split_first_chunk::<16>().ok_or(short)?;
-            (Some(SocketAddr::new(Ipv6Addr::from(*ip).into(), u16::from_be_bytes([rest[16], rest[17]]))), tlvs)
+            (Some(SocketAddr::new(Ipv6Addr::from(*ip).to_canonical(), u16::from_be_bytes([rest[16], rest[17]]))), tlvs)
         }
         3 => (None, body.get(216..).ok_or(short)?), // A Unix socket has no IP address.
         _ => return Err(Binary("the address family is unknown")),

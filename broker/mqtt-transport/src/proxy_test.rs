@@ -54,6 +54,8 @@ async fn good_headers_give_the_client_and_leave_what_follows() {
     for (header, client) in [
         (b"PROXY TCP4 192.0.2.1 192.0.2.9 56324 1883\r\n".to_vec(), v4),
         (b"PROXY TCP6 2001:db8::1 2001:db8::2 56324 1883\r\n".to_vec(), v6),
+        (b"PROXY TCP6 ::ffff:192.0.2.1 ::ffff:192.0.2.9 56324 1883\r\n".to_vec(), v4),
+        (v2(0x21, 0x21, &[&[0; 10][..], &[0xff, 0xff, 192, 0, 2, 1], &inet6()[16..]].concat()), v4),
         (b"PROXY UNKNOWN\r\n".to_vec(), Client::Unknown),
         (b"PROXY UNKNOWN ffff::1 ffff::1 65535 65535\r\n".to_vec(), Client::Unknown),
         (v2(0x21, 0x11, &INET), v4),
