@@ -328,6 +328,10 @@ fn an_external_bridge_forwards_the_queue_of_mosquittos_bridge_and_the_messages_s
     let (mut former, sensor) =
         (Peer::mosquitto(Path::new("/usr/sbin/mosquitto"), &conf)?, Connect::clean(Level::V5, ""));
     Client::connect(former.mqtt(), &sensor)?.publish("up", "before", 2, false)?;
+    // Its session has no expiry interval either, but it is no bridge.
+    let mut other =
+        Client::connect(former.mqtt(), &Connect { clean: false, ..Connect::clean(Level::V5, "local.hmi") })?;
+    other.subscribe("down", 1)?;
     former.signal(Signal::TERM)?;
     let database = node.scratch().join("mosquitto.db");
     wait_until("Mosquitto has saved its database", LIMIT, || Ok(database.exists()))?;

@@ -65,7 +65,8 @@ pub(super) fn import(path: &Path, node: &Node) -> Result<(), CliError> {
         }
         // Mosquitto's default for `local_clientid`.
         let is_bridge = client_id.starts_with("local.");
-        if is_bridge && session.expiry_secs == 0 && !has_bridges(node)? {
+        // A bridge has no listener.
+        if is_bridge && session.expiry_secs == 0 && session.port == 0 && !has_bridges(node)? {
             keep_for_bridge(&mut session);
         }
         if session.expiry_secs == 0 && session.incoming.is_empty() {
