@@ -147,7 +147,9 @@ impl Nodes {
     fn fits(&self, tenant: &TenantId, message: &Message, is_retained: bool, left_out: &mut Vec<String>) -> bool {
         let (size, max) = (message.payload.len(), self.largest_import(tenant));
         let why = if size > max {
-            format!("it has {size} bytes, but the limit is {max}; raise MaxUserPayloadBytes, and repeat the import")
+            format!(
+                "it has {size} bytes, but the limit is {max}; only a single node can raise it, with MaxUserPayloadBytes"
+            )
         } else if is_retained && !self.node.tenants.settings(tenant).retain_enabled {
             "RetainEnabled is false".to_owned()
         } else {

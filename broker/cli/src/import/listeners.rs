@@ -283,7 +283,10 @@ impl Listener<'_> {
         set("legacyCertificates", "true".to_owned());
         if let Some(list) = find("crlfile") {
             set("crlFile", quoted(list.take()));
-            list.warn("Hermod goes on using this list after its nextUpdate, while Mosquitto then refuses all clients");
+            list.warn(
+                "unlike Mosquitto, Hermod needs a list from every CA in a client's chain, including the root, and goes on \
+                 using a list after its nextUpdate",
+            );
         }
         if let Some(folder) = find("capath") {
             folder.warn("Hermod trusts only the authorities in cafile; add these to it");
