@@ -39,6 +39,7 @@ mod tenants;
 mod tokens;
 mod undone;
 mod unfinished_files;
+mod unsubscribes;
 mod upgrade;
 mod wills;
 

@@ -276,7 +276,7 @@ pub(super) static KINDS: &[Kind] = &[
         "deny-subscription",
         Access,
         revocations::deny_subscription,
-        &[("by", &["rules", "service", "rules-after-crash", "rules-before-restore", "rewritten-file"])],
+        &[("by", &["rules", "service", "rules-after-crash", "rules-before-restore", "rewritten-file", "unsubscribe"])],
     ),
     action(
         "deny-will",

@@ -259,6 +259,9 @@ pub(super) fn deny_subscription(site: &mut Site<'_>) -> io::Result<()> {
     if site.step.is("by", "service") {
         return site.without_fault(super::service::resume_during_outage);
     }
+    if site.step.is("by", "unsubscribe") {
+        return site.without_fault(super::unsubscribes::interrupt);
+    }
     if site.step.is("by", "rewritten-file") {
         return site.without_fault(super::unfinished_files::rewrite);
     }
