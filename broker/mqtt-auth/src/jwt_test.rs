@@ -298,6 +298,18 @@ async fn the_last_key_can_be_withdrawn() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_key_that_was_withdrawn_between_logins_does_not_work_while_the_server_fails() {
+    let (jwt, issuer) = (with_server(), Issuer::new());
+    let info = info(&issuer.token("ed", "EdDSA"));
+    PUBLISHED.set(Some(issuer.set()));
+    assert_eq!(login(&jwt, &info).await, user("ed"));
+    PUBLISHED.set(Some(r#"{"keys": []}"#.to_owned()));
+    tokio::time::sleep(Duration::from_secs(345)).await;
+    PUBLISHED.set(None);
+    assert!(login(&jwt, &info).await.unwrap_err().contains("no key"));
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_client_that_gives_up_during_the_first_request_harms_no_other() {
     let (jwt, issuer) = (with_server(), Issuer::new());
     PUBLISHED.set(Some(issuer.set()));

@@ -26,7 +26,7 @@ const MISSING_MAX: usize = 64;
 /// Time limit for the answer of the server.
 const DEADLINE: Duration = Duration::from_secs(5);
 
-/// Keys from a URL. They are fetched when a client logs in, and kept while the server fails.
+/// Keys from a URL. They are fetched from the first login on, and kept while the server fails.
 pub(super) struct RemoteKeys {
     url: Url,
     fetch: Fetch,
@@ -110,7 +110,9 @@ impl Drop for RemoteKeys {
 
 async fn fetch_when_wanted(url: Url, fetch: Fetch, known: watch::Sender<Known>) {
     let (server, mut changes) = (authority(&url), known.subscribe());
-    while changes.wait_for(|known| known.wanted > known.ended).await.is_ok() {
+    loop {
+        // Even without logins, the keys must be recent when the server begins to fail.
+        drop(timeout(REFRESH_AFTER, changes.wait_for(|known| known.wanted > known.ended)).await);
         known.send_modify(|known| known.begun += 1);
         let request = Request { url: url.to_string(), headers: Vec::new(), json: None };
         let answer = match timeout(DEADLINE, fetch(request)).await {
