@@ -1,5 +1,5 @@
-//! Kills a node while its clients unsubscribe. No route may outlast its subscription, because nothing would authorize its
-//! messages any more (P8).
+//! Kills a node while its clients unsubscribe. No route may outlast its subscription, because nothing would authorize
+//! its messages any more (P8).
 
 use super::faults::FaultKind;
 use super::revocations::{publish, subscribe};

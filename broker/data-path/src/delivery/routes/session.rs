@@ -1,7 +1,7 @@
 //! Keeps the routes of one persistent session in step with its subscriptions, although two stores hold them.
 //!
-//! A route must not outlast its subscription, because nothing would authorize it any more (P8). So a removal begins with
-//! the route. If it then fails, the route is restored at once, or else when the client resumes its session.
+//! A route must not outlast its subscription, because nothing would authorize it any more (P8). So a removal begins
+//! with the route. If it then fails, the route is restored at once, or else when the client resumes its session.
 
 use crate::delivery::node::Node;
 use base_kv_api::RangeId;
