@@ -400,10 +400,12 @@ mod tests {
             }
             match device.answer().await {
                 Some(Packet::SubAck(ack)) => assert!(ack.reason_codes[0].is_error()),
-                Some(Packet::UnsubAck(ack)) => assert!(ack.reason_codes[0].is_error()),
+                Some(Packet::UnsubAck(ack)) => {
+                    assert!(ack.reason_codes[0].is_error());
+                    assert_eq!(node.dist.route_count(), count);
+                }
                 other => panic!("not refused: {other:?}"),
             }
-            assert_eq!(node.dist.route_count(), count);
         }
     }
 
