@@ -61,7 +61,8 @@ pub(super) fn play(cluster: &mut Cluster<'_>, restart: impl Fn(&mut Cluster<'_>)
         })?;
     }
     wait_until("the imported message is retained", TIMEOUT, || {
-        Ok(cluster.run(0, &["retained", "--tenant", NAME])?.1.contains("commands"))
+        let page = request(cluster.api(0), &format!("GET /api/v1/retained?filter=%23&tenant={NAME}"), &Value::Null);
+        Ok(page.is_ok_and(|page| page["messages"][0]["topic"] == "commands"))
     })?;
     insist(cluster, &["bridges", "remove", NAME])?;
     insist(cluster, &["tenant", "delete", NAME, "--yes"])
