@@ -69,6 +69,14 @@ impl Disk {
         (host, range)
     }
 
+    /// Starts the replicas on the disk, without creating one.
+    pub(crate) async fn start(&self) -> Host {
+        let host = self.host(self.dir.path()).unwrap();
+        host.register(RangeSpec::whole("inbox"), Box::new(Journal)).unwrap();
+        host.start().await.unwrap();
+        host
+    }
+
     fn host(&self, dir: &Path) -> Result<Host, crate::OpenError> {
         let config = KvConfig { data_dir: dir.to_owned(), log_entries: 5, unwritten_bytes: 0, ..KvConfig::default() };
         let (log, data): (Arc<dyn Engine>, Arc<dyn Engine>) = (self.log.clone(), self.data.clone());

@@ -6,8 +6,8 @@ use super::notes::{Archived, Note};
 use super::record::{Record, State};
 use super::{Host, Inner, Slots};
 use crate::off_thread::off_thread;
-use crate::raft::{Keys, LogId, LogStore, Slot, applied_key, data_slot_span};
-use crate::range::{Replica, Shared};
+use crate::raft::{COMPLETING, Change, Keys, LogId, LogStore, Slot, applied_key, data_slot_span, slot_key};
+use crate::range::{Replica, Shared, Stopped};
 use base_kv_api::recovery::{Archive, Fork};
 use base_kv_api::{KvError, KvRead, RangeId, ReplicaId, Visit};
 use base_types::{Chain, WallMs};
@@ -216,13 +216,36 @@ impl Inner {
     /// Applies the remaining log entries of a stopped replica to its data, and writes the data to disk. Some of these
     /// entries may have been acknowledged.
     pub(super) async fn complete(&self, replica: &Arc<Replica>) {
-        let (replica, data) = (Arc::clone(replica), Arc::clone(&self.shared.data));
-        let (range, id, machine) = (replica.range, replica.id, Arc::clone(&replica.machine));
-        let completed = off_thread(move || replica.complete().and_then(|()| data.flush())).await;
-        machine.on_archived();
-        if let Err(error) = completed.map_err(joined).flatten() {
-            tracing::warn!(%range, replica = %id, %error, "could not apply the last log entries to an archived replica, so its archive lacks them");
+        self.complete_stopped(Stopped::of(replica), replica.range, replica.id.counter).await;
+    }
+
+    async fn complete_stopped(&self, stopped: Stopped, range: RangeId, counter: u64) {
+        let (data, replica) = (Arc::clone(&self.shared.data), ReplicaId { store: self.shared.store, counter });
+        let completed = async {
+            off_thread(move || stopped.complete().and_then(|()| data.flush())).await.map_err(joined)??;
+            self.shared.writer.write(vec![Change::Delete(slot_key(Slot(counter), COMPLETING))]).await
+        };
+        if let Err(error) = completed.await {
+            tracing::warn!(%range, %replica, %error, "could not apply the last log entries to an archived replica, so its archive lacks them");
         }
+    }
+
+    /// Completes the archives that a crash has interrupted. Call it before any replica uses their coprocessors.
+    pub(super) async fn complete_interrupted(&self, records: &[Record]) -> Result<(), KvError> {
+        for &Record { ref store, range, counter, .. } in records.iter().filter(|it| it.state == State::Archived) {
+            let Some(client) = self.registered(store, range.id).filter(|it| it.replica().is_none()) else { continue };
+            if let Some(coproc) = client.coproc()
+                && self.shared.log.get(&slot_key(Slot(counter), COMPLETING))?.is_some()
+            {
+                match Stopped::open(&self.shared, client.spec.store, Slot(counter), coproc).await {
+                    Ok(stopped) => self.complete_stopped(stopped, range, counter).await,
+                    Err(error) => {
+                        tracing::warn!(store, %range, %error, "could not open an archived replica, so its archive lacks the last log entries")
+                    }
+                }
+            }
+        }
+        Ok(())
     }
 
     /// Deletes the data of replicas that were set aside on disk: first of those that are older than the configured
@@ -265,6 +288,12 @@ impl Inner {
             }
         }
     }
+}
+
+/// Returns the change that makes the next start call [`Inner::complete_interrupted`] for a replica. Write it together
+/// with the replica's archived state.
+pub(super) fn completing(counter: u64) -> Change {
+    Change::Put(slot_key(Slot(counter), COMPLETING), Vec::new())
 }
 
 /// Chooses the replicas whose data is to be deleted, and returns each with the reason. `archives` are all replicas
@@ -334,6 +363,32 @@ mod tests {
         });
         read.unwrap();
         assert_eq!(found, [command(7)]);
+        host.shutdown().await.unwrap();
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn an_archive_that_a_crash_has_interrupted_is_completed_at_the_next_start() {
+        let disk = Disk::new();
+        let (host, range) = disk.open().await;
+        range.ready().await;
+        range.mutate(command(7)).await.unwrap();
+        let replica = host.inner.replicas.read()[&1].id;
+        host.inner.end(&mut *host.inner.slots.lock().await, 1, State::Archived).await.unwrap();
+        disk.data.crash();
+        host.shutdown().await.unwrap();
+        drop((host, range));
+
+        let host = disk.start().await;
+        let found = Arc::new(Mutex::new(Vec::new()));
+        let filled = Arc::clone(&found);
+        let read = host.inner.read_archived(replica, move |keys| {
+            keys.scan(b""..&[0xff; 12], &mut |_, value| {
+                filled.lock().push(value.to_vec());
+                Visit::More
+            })
+        });
+        read.await.unwrap();
+        assert_eq!(*found.lock(), [command(7)]);
         host.shutdown().await.unwrap();
     }
 

@@ -142,6 +142,7 @@ impl Inner {
         }
         let archived: Vec<u64> = mistakes.iter().map(|it| it.recovered.id.counter).collect();
         let returned: Vec<u64> = parents.iter().flatten().copied().collect();
+        changes.extend(archived.iter().copied().map(super::archive::completing));
         let mut outcome = self.swap(slots, &archived, &returned, changes).await;
         let live: Vec<Option<u64>> = if outcome.is_ok() {
             for mistake in &mistakes {

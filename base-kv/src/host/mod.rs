@@ -464,6 +464,7 @@ impl Inner {
     async fn open_known(&self) -> Result<(), OpenError> {
         let mut slots = self.slots.lock().await;
         let known = slots.records.clone();
+        self.complete_interrupted(&known).await?;
         for record in known {
             if record.state == State::Retired {
                 self.forget(&mut slots, record.counter).await?;

@@ -513,6 +513,7 @@ impl Inner {
         for (replica, successor) in pairs {
             let slot = Slot(replica.id.counter);
             changes.push(Archived::new(at, Some(*successor), Fork::Disjoint).change(slot));
+            changes.push(super::archive::completing(slot.0));
             changes.extend((cause == Cause::Operator).then(|| GivenUp.change(slot)));
             for record in records.iter_mut().filter(|record| record.counter == slot.0) {
                 record.state = State::Archived;

@@ -159,7 +159,12 @@ impl Inner {
     pub(super) async fn end(&self, slots: &mut Slots, counter: u64, state: State) -> Result<(), KvError> {
         let Some(record) = slots.records.iter_mut().find(|record| record.counter == counter) else { return Ok(()) };
         let ended = Record { state, ..record.clone() };
-        self.shared.writer.write(vec![Change::Put(slot_key(Slot(counter), RECORD), ended.encode())]).await?;
+        let mut changes = vec![Change::Put(slot_key(Slot(counter), RECORD), ended.encode())];
+        // Only the Raft log has the latest changes on disk, until `complete` ends.
+        if state == State::Archived && self.replicas.read().contains_key(&counter) {
+            changes.push(super::archive::completing(counter));
+        }
+        self.shared.writer.write(changes).await?;
         *record = ended;
         let Some(replica) = self.replicas.write().remove(&counter) else { return Ok(()) };
         tracing::info!(store = replica.store, range = %replica.range, replica = %replica.id, ?state, "stopping a replica, because it was archived or removed from its range");

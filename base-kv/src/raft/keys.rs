@@ -42,6 +42,8 @@ pub(crate) const GIVEN_UP: u8 = 11;
 pub(crate) const COMPLETE_BEFORE: u8 = 12;
 /// Kind byte of the key under which a node stores the log format that it had sealed when it carried out a recovery.
 pub(crate) const SEALED: u8 = 13;
+/// Kind byte of a key that exists while an archived replica's data may lack entries of its Raft log.
+pub(crate) const COMPLETING: u8 = 14;
 
 pub(crate) fn slot_key(slot: Slot, kind: u8) -> [u8; 9] {
     let mut key = [kind; 9];

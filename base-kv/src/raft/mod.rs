@@ -45,7 +45,9 @@ pub(crate) use in_sync::InSync;
 pub(crate) use incoming::Incoming;
 pub(crate) use joint::{ChangeError, change_members};
 pub(crate) use kept_replies::{ENTRIES_KEPT, FullDisk, outcome_reply, read_outcome};
-pub(crate) use keys::{ARCHIVED, COMPLETE_BEFORE, ESTIMATE, GIVEN_UP, ORIGIN, PROMISE, RECORD, REPORT, SEALED};
+pub(crate) use keys::{
+    ARCHIVED, COMPLETE_BEFORE, COMPLETING, ESTIMATE, GIVEN_UP, ORIGIN, PROMISE, RECORD, REPORT, SEALED,
+};
 #[cfg(test)]
 pub(crate) use keys::{COMMITTED, entry_start};
 pub(crate) use keys::{Keys, Slot, applied_key, data_slot_span, global_key, slot_key};

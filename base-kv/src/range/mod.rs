@@ -19,6 +19,7 @@ mod replica;
 mod requests;
 mod resend;
 mod session;
+mod stopped;
 mod suspend;
 mod winning_lineage;
 
@@ -27,6 +28,7 @@ pub(crate) use outlasting::Outlasting;
 pub use remote::RangeMembers;
 pub(crate) use replica::{Phase, Replica, Shared, Start};
 pub(crate) use requests::AppendReply;
+pub(crate) use stopped::Stopped;
 
 use crate::stats::RangeStats;
 use async_trait::async_trait;

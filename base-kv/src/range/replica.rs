@@ -216,6 +216,33 @@ async fn start_raft(
     Ok(raft)
 }
 
+/// Opens the state machine and the Raft log of a replica.
+pub(super) async fn open_parts(
+    shared: &Shared,
+    store: &'static str,
+    slot: Slot,
+    coproc: SharedCoproc,
+    outcomes: Arc<dyn OutcomeReceiver>,
+    progress: Arc<Progress>,
+) -> Result<(Arc<Machine>, LogStore), KvError> {
+    let Shared { config, log, data, writer, .. } = shared.clone();
+    let staging = config.data_dir.join("staging");
+    let share = |limit| shared.budgets.share(store, limit, &config);
+    let unflushed = [Limit::LogEntries, Limit::LogBytes, Limit::DeletedBytes].map(share);
+    let limits = MachineLimits { unflushed, unwritten: share(Limit::UnwrittenBytes) };
+    let machine = {
+        let (log, data, progress) = (Arc::clone(&log), Arc::clone(&data), Arc::clone(&progress));
+        off_thread(move || Machine::open(slot, log, data, coproc, outcomes, progress, staging, limits))
+    };
+    let machine = Arc::new(machine.await.map_err(failed("open a range"))??);
+    let log = LogStore::open(slot, log, data, writer, progress)?;
+    let (applied, purged) = (machine.members().0, log.marks().1);
+    if applied < purged {
+        return Err(incomplete(applied, purged));
+    }
+    Ok((machine, log))
+}
+
 impl Replica {
     /// Starts a replica with the data that it has on this node's disk.
     pub(crate) async fn start(
@@ -227,25 +254,12 @@ impl Replica {
         outcomes: Arc<dyn OutcomeReceiver>,
         start: Start,
     ) -> Result<Arc<Self>, KvError> {
-        let Shared { config, log, data, writer, .. } = shared.clone();
+        let Shared { config, writer, .. } = shared.clone();
         let slot = Slot(id.counter);
         let in_sync = (config.ack_policy == AckPolicy::InSync).then(Arc::<InSync>::default);
         let progress = Progress { in_sync: in_sync.clone().map(|in_sync| (id, in_sync)), ..Progress::default() };
         let progress = Arc::new(progress);
-        let staging = config.data_dir.join("staging");
-        let share = |limit| shared.budgets.share(store, limit, &config);
-        let unflushed = [Limit::LogEntries, Limit::LogBytes, Limit::DeletedBytes].map(share);
-        let limits = MachineLimits { unflushed, unwritten: share(Limit::UnwrittenBytes) };
-        let machine = {
-            let (log, data, progress) = (Arc::clone(&log), Arc::clone(&data), Arc::clone(&progress));
-            off_thread(move || Machine::open(slot, log, data, coproc, outcomes, progress, staging, limits))
-        };
-        let machine = Arc::new(machine.await.map_err(failed("open a range"))??);
-        let log = LogStore::open(slot, log, data, Arc::clone(&writer), progress)?;
-        let (applied, purged) = (machine.members().0, log.marks().1);
-        if applied < purged {
-            return Err(incomplete(applied, purged));
-        }
+        let (machine, log) = open_parts(shared, store, slot, coproc, outcomes, progress).await?;
         machine.count_after(id, log.marks().0.map_or(0, |vote| vote.leader_id.term));
         let promise = match start {
             Start::Leaving(promise) => Some(promise),

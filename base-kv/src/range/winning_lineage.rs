@@ -1,6 +1,5 @@
 //! Prepares a replica whose data will be set aside on disk, because its range continues with the data of another
-//! cluster or of a recovered replica. The replica refuses new commands, and applies the rest of its Raft log after it
-//! has stopped.
+//! cluster or of a recovered replica. The replica refuses new commands.
 
 use super::replica::Replica;
 use crate::raft::{LogId, Proposal};
@@ -20,8 +19,6 @@ const YIELDS_FOR: Duration = Duration::from_secs(10);
 /// Limits for the part of the Raft log from which a restarted replica derives the write rate.
 const RECALLED_ENTRIES: usize = 20_000;
 const RECALLED_BYTES: usize = 32 << 20;
-/// Number of log entries that are applied at once to a stopped replica whose data is set aside on disk.
-const COMPLETED_AT_ONCE: u64 = 256;
 
 /// Range of another cluster to which a replica yields. It expires after [`YIELDS_FOR`], unless it is recorded again.
 #[derive(Default)]
@@ -114,23 +111,6 @@ impl Replica {
         let (_, purged) = self.log.marks();
         let here = self.log.entries(fork.index, fork.index + 1).ok()?.first().map(|entry| entry.log_id);
         Some(fork).filter(|_| here == Some(fork) || purged.is_some_and(|purged| purged.index >= fork.index))
-    }
-
-    /// Applies the rest of the Raft log after the replica has stopped, whether committed or not. Afterwards the caller
-    /// must reset the coprocessor. Blocks.
-    pub(crate) fn complete(&self) -> Result<(), KvError> {
-        self.machine.forget_unwritten()?;
-        loop {
-            let (applied, _) = self.machine.members();
-            let from = applied.map_or(0, |id| id.index + 1);
-            let entries = self.log.entries(from, from + COMPLETED_AT_ONCE)?;
-            let next = entries.first().map(|entry| *entry.log_id.committed_leader_id());
-            // These entries come from an earlier leader than the last applied one, so a snapshot has replaced them.
-            if next.is_none() || next < applied.map(|id| *id.committed_leader_id()) {
-                return Ok(());
-            }
-            self.machine.complete(entries)?;
-        }
     }
 
     /// Checks whether the Raft log contains commands that are not yet applied and may add data.
