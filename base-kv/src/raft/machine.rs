@@ -47,6 +47,19 @@ pub(crate) trait OutcomeReceiver: Send + core::marker::Sync + 'static {
     fn skipped(&self, last: Last);
 }
 
+/// Receiver of outcomes for a replica that proposes nothing.
+pub(crate) struct Nobody;
+
+impl OutcomeReceiver for Nobody {
+    fn proposer(&self) -> u64 {
+        0
+    }
+
+    fn settled(&self, _: Vec<(Origin, Outcome)>) {}
+
+    fn skipped(&self, _: Last) {}
+}
+
 /// Outcome of an entry that this node has proposed.
 pub(crate) enum Outcome {
     /// The range has applied the entry. Contains the replies to its commands. If a leader answers for a node without a

@@ -56,7 +56,7 @@ pub(crate) use lineages::{Decree, Lineages, put_lineages, read_lineages};
 pub(crate) use log_store::read_entry;
 pub(crate) use log_store::{LogStore, OLDER_COPY, Progress};
 pub(crate) use log_writer::{Change, LogWriter};
-pub(crate) use machine::{Machine, MachineLimits, Outcome, OutcomeReceiver, SharedCoproc};
+pub(crate) use machine::{Machine, MachineLimits, Nobody, Outcome, OutcomeReceiver, SharedCoproc};
 pub(crate) use network::{Failed, Peers, SharedNetwork};
 pub(crate) use outgoing::{Outgoing, has_room, read_announced};
 pub(crate) use proposal::{Gathering, Origin, Proposal};

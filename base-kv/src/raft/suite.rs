@@ -6,7 +6,7 @@ use super::{
     Change, Gathering, Image, LogStore, LogWriter, Machine, MachineLimits, Progress, Slot, StateMachine, Types,
 };
 use super::{Entry, LeaderId, LogId, Membership, Vote};
-use super::{Last, Origin, Outcome, OutcomeReceiver};
+use super::{Nobody, Origin};
 use crate::budget::Share;
 use crate::engine::{Engine, LogTuning, MemEngine, RocksEngine, RocksOptions, Sync};
 use base_kv_api::ReplicaId;
@@ -35,19 +35,6 @@ impl Coproc for Keep {
     fn reset(&mut self, _: &dyn KvRead) -> Result<(), KvError> {
         Ok(())
     }
-}
-
-/// Receiver of outcomes on a node that proposes nothing.
-struct Nobody;
-
-impl OutcomeReceiver for Nobody {
-    fn proposer(&self) -> u64 {
-        0
-    }
-
-    fn settled(&self, _: Vec<(Origin, Outcome)>) {}
-
-    fn skipped(&self, _: Last) {}
 }
 
 fn open(

@@ -1,7 +1,7 @@
 //! Completes the data of an archived replica with the rest of its Raft log.
 
 use super::replica::{Replica, Shared, open_parts};
-use crate::raft::{Last, LogStore, Machine, Origin, Outcome, OutcomeReceiver, SharedCoproc, Slot};
+use crate::raft::{LogStore, Machine, Nobody, SharedCoproc, Slot};
 use base_kv_api::KvError;
 use std::sync::Arc;
 
@@ -12,19 +12,6 @@ const COMPLETED_AT_ONCE: u64 = 256;
 pub(crate) struct Stopped {
     machine: Arc<Machine>,
     log: LogStore,
-}
-
-/// Receiver of outcomes for a replica that proposes nothing.
-struct Nobody;
-
-impl OutcomeReceiver for Nobody {
-    fn proposer(&self) -> u64 {
-        0
-    }
-
-    fn settled(&self, _: Vec<(Origin, Outcome)>) {}
-
-    fn skipped(&self, _: Last) {}
 }
 
 impl Stopped {
