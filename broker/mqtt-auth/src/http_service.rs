@@ -24,7 +24,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Time for which the answer to an accepted client is used again, unless the service gives another one.
+/// Time for which the answer to an accepted client without rules is used again, unless the service gives another one.
 const KEEP: Duration = Duration::from_secs(60);
 /// Maximum number of answers that are kept. If there are more, all are forgotten.
 const KEPT_MAX: usize = 65_536;
@@ -194,12 +194,15 @@ impl Provider for HttpService {
             return Answer::Accept(grant.clone());
         }
         let (answer, valid_for) = self.ask(info.username.as_deref().unwrap_or_default(), question).await;
-        if let Answer::Accept(grant) = &answer {
+        // Outdated rules would drop the messages that were queued under newer ones.
+        if let Answer::Accept(grant) = &answer
+            && let Some(valid_for) = valid_for.or((!matches!(grant.rights, Rights::Rules(_))).then_some(KEEP))
+        {
             let mut accepted = self.accepted.lock();
             if accepted.len() >= KEPT_MAX {
                 accepted.clear();
             }
-            accepted.insert(key, (Instant::now() + valid_for.unwrap_or(KEEP), grant.clone()));
+            accepted.insert(key, (Instant::now() + valid_for, grant.clone()));
         }
         answer
     }
@@ -297,6 +300,22 @@ mod tests {
         let (first, second) = tokio::join!(logins(), logins());
         assert!([first, second].iter().all(|answer| matches!(answer, Answer::Refuse(Refusal::Unavailable))));
         assert_eq!((start.elapsed().as_secs(), ASKED.load(Ordering::Relaxed)), (DEADLINE.as_secs(), 7));
+    }
+
+    #[tokio::test]
+    async fn a_login_with_rules_is_cached_only_if_the_service_asks_for_it() {
+        static ASKED: AtomicUsize = AtomicUsize::new(0);
+        let service = service(|request| {
+            ASKED.fetch_add(1, Ordering::Relaxed);
+            let max_age = request.json.as_ref().unwrap().contains("with max-age").then_some(KEEP);
+            Box::pin(async move { Ok(Reply { max_age, ..by_name(request).await? }) })
+        });
+        for (client, user, requests) in [("c", "ann", 2), ("with max-age", "ann", 1), ("c", "bob", 1)] {
+            for _ in 0..2 {
+                assert!(matches!(service.login(&info(client, user)).await, Answer::Accept(_)));
+            }
+            assert_eq!(ASKED.swap(0, Ordering::Relaxed), requests, "{user}, {client}");
+        }
     }
 
     #[tokio::test(start_paused = true)]
