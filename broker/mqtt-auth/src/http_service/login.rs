@@ -31,7 +31,7 @@ struct Login {
 fn has_limit(others: &Map<String, Value>) -> bool {
     let is_limit =
         |name: &str| ["acl", "rules", "tenant", "tenantid"].contains(&&*name.to_lowercase().replace('_', ""));
-    others.iter().any(|(name, value)| is_limit(name) && !value.is_null())
+    others.iter().any(|(name, value)| is_limit(name) && !value.is_null() || name == "attrs" && !value["acl"].is_null())
 }
 
 fn text<'de, D: Deserializer<'de>>(field: D) -> Result<String, D::Error> {
@@ -107,5 +107,7 @@ mod tests {
         assert!(accepts(r#"{"ok": {"userId": "ann", "attrs": {}}, "traceId": 7}"#));
         assert!(!accepts(r#"{"ok": {"userId": "ann", "tenantID": "acme"}}"#));
         assert!(!accepts(r#"{"ok": {"userId": "ann"}, "acl": {"pub": []}}"#));
+        assert!(!accepts(r#"{"ok": {"userId": "ann", "attrs": {"acl": "{}"}}}"#));
+        assert!(accepts(r#"{"ok": {"userId": "ann", "attrs": {"tenant": "a label"}}}"#));
     }
 }
