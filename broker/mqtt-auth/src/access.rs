@@ -219,7 +219,7 @@ impl Access {
         self.everywhere().any(|access| !access.providers.is_empty())
     }
 
-    /// Returns the warnings about the options of the providers, at any listener.
+    /// Returns the warnings about the providers and their options, at any listener.
     #[must_use]
     pub fn warnings(&self) -> BTreeSet<&'static str> {
         let is_bypassed = |access: &Self| {
@@ -232,7 +232,12 @@ impl Access {
             "`certificate: {password: true}` comes after a provider of passwords or JWTs, whose users can therefore log in with \
              any certificate; move it to the start of `providers`",
         );
-        self.all_providers().filter_map(|(_, provider)| provider.warning()).chain(order).collect()
+        let mut rules = self.everywhere().filter_map(Self::shared_rules).flat_map(|it| [it.cluster, it.file]).flatten();
+        let names = (!self.has_users() && rules.any(|rules| rules.name_users())).then_some(
+            "ACL rules depend on usernames, but all clients are anonymous, because nothing authenticates them; add users, \
+             or write these rules for client IDs",
+        );
+        self.all_providers().filter_map(|(_, provider)| provider.warning()).chain(order).chain(names).collect()
     }
 
     /// Returns whether a login may give clients another tenant than the default one. The answer changes with the first

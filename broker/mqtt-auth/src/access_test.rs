@@ -477,6 +477,25 @@ fn a_reload_holds_for_present_clients_or_changes_nothing() {
 }
 
 #[test]
+fn rules_for_usernames_cause_a_warning_if_nothing_authenticates_users() {
+    for (rules, names_users) in [
+        ("rules: [{deny: all, users: guest, topics: a}]", true),
+        ("rules: [{allow: all, topics: 'a/%u'}]", true),
+        ("rules: [{deny: connect, clients: '%u-*'}]", true),
+        ("rules: [{allow: all, clients: c, topics: 'a/%c'}]", false),
+        ("user ann\ntopic a\n", true),
+        ("pattern a/%u\n", true),
+        ("topic a\npattern b/%c\n", false),
+    ] {
+        let (open, with_users) = (Access::open(AccessConfig::default()).unwrap(), Files::new(&[("ann", "a")], None));
+        for (access, warns) in [(open, names_users), (with_users.open(), false)] {
+            access.set_cluster_rules(ClusterRules::parse(rules).unwrap());
+            assert_eq!(access.warnings().iter().any(|it| it.contains("usernames")), warns, "{rules}");
+        }
+    }
+}
+
+#[test]
 fn a_certificate_that_needs_a_password_must_precede_the_users() {
     let mut files = Files::new(&[("ann", "a")], None);
     files.config.providers.push(ProviderSpec { name: "certificate".into(), options: json!({"password": true}) });

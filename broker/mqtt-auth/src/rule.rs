@@ -63,6 +63,12 @@ fn names_client(pattern: &str, client: &str, user: Option<&str>) -> bool {
 pub(crate) struct RuleList(pub(crate) Vec<Rule>);
 
 impl RuleList {
+    /// Returns whether a rule contains a user name, or the placeholder for one.
+    pub(crate) fn names_users(&self) -> bool {
+        let has_placeholder = |rule: &Rule| rule.clients.iter().chain(&rule.topics).any(|text| text.contains("%u"));
+        self.0.iter().any(|rule| !rule.users.is_empty() || has_placeholder(rule))
+    }
+
     /// Returns whether the first `connect` rule for a client allows, and the number of that rule.
     pub(crate) fn connecting(&self, client: &str, user: Option<&str>) -> Option<(bool, u32)> {
         let mut rules = self.0.iter().zip(1..);

@@ -130,6 +130,15 @@ impl Rules {
         matches!(self.0, Kind::AclFile(_) | Kind::DynamicSecurity(_))
     }
 
+    /// Returns whether rules for all clients depend on the user name.
+    pub(crate) fn name_users(&self) -> bool {
+        match &self.0 {
+            Kind::List(rules) => rules.names_users(),
+            Kind::AclFile(file) => file.names_users(),
+            Kind::DynamicSecurity(_) | Kind::Token(_) => false,
+        }
+    }
+
     /// Returns whether these are the roles in a Dynamic Security file.
     pub(crate) fn are_roles(&self) -> bool {
         matches!(self.0, Kind::DynamicSecurity(_))

@@ -46,6 +46,11 @@ impl AclFile {
             && first_words().any(|word| ["topic", "pattern", "user"].contains(&word.trim_end()))
     }
 
+    /// Returns whether a line contains a user name, or the placeholder for one.
+    pub(crate) fn names_users(&self) -> bool {
+        !self.0.users.is_empty() || self.0.patterns.iter().any(|line| line.topic.contains("%u"))
+    }
+
     /// Parses an `acl_file`.
     ///
     /// # Errors
