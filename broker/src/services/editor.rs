@@ -204,12 +204,18 @@ impl<'a> Editor<'a> {
             Outcome::Unconfirmed(why) => {
                 format!("{why}. Repeat it when `hermod status` reports a healthy cluster, or it may get lost")
             }
-            Outcome::Pending(id) => {
+            Outcome::Pending(id) | Outcome::PendingInMemory(id) => {
                 let me = self.membership.map_or_else(|| "this node".to_owned(), |it| it.status.shown(id.node));
                 let nodes = list(&[vec![me.clone()], self.apply_on_other_nodes(Some(id)).await].concat());
+                let risk = match outcome {
+                    Outcome::PendingInMemory(_) => {
+                        "restarts before that, because its disk is full or broken. Repeat the change after a restart"
+                    }
+                    _ => "is lost before that",
+                };
                 format!(
-                    "it is pending on {nodes} until there is a quorum, and is lost if {me} is lost before that. \
-                     `hermod status` lists pending changes"
+                    "it is pending on {nodes} until there is a quorum, and is lost if {me} {risk}. `hermod status` \
+                     lists pending changes"
                 )
             }
         };

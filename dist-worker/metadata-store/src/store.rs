@@ -90,6 +90,8 @@ pub enum Outcome {
     Committed,
     /// The change waits for a quorum in this node's queue.
     Pending(Version),
+    /// Like [`Self::Pending`], but the queue could not be written to the disk. Only revocations take effect then.
+    PendingInMemory(Version),
     /// [`Interim`] has written the change to all live nodes, which include its [`Confirmers`].
     Replicated,
     /// The change is in force on this node, but may get lost or be missing elsewhere, for this reason.
@@ -342,8 +344,7 @@ impl Store {
                 return self.write_interim(turn, interim, &change, author, outcome).await;
             }
         }
-        let id = change.id();
-        self.enqueue(turn, change).await.map(|()| Some(Outcome::Pending(id)))
+        self.enqueue(turn, change).await.map(Some)
     }
 
     /// Writes a change to the interim rows, and returns `if_confirmed` if the other nodes confirm them before the

@@ -20,7 +20,7 @@ struct Partition {
     group: MemGroup,
     leader: Store,
     cut_off: Store,
-    _directory: TempDir,
+    directory: TempDir,
 }
 
 impl Partition {
@@ -34,7 +34,7 @@ impl Partition {
         leader.import().await.unwrap();
         assert!(cut_off.catch_up().await);
         group.hold(1);
-        Self { group, leader, cut_off, _directory: directory }
+        Self { group, leader, cut_off, directory }
     }
 
     async fn commit(&self, plan: impl Fn(&mut Draft<'_>)) {
@@ -150,6 +150,28 @@ async fn a_pending_revocation_by_a_tenant_is_committed_although_the_tenant_was_d
     assert!(nodes.has(&leaked));
     assert_eq!(nodes.heal().await, [""; 0]);
     assert!(!nodes.has(&leaked));
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_operator_is_told_if_a_restart_would_undo_a_pending_revocation() {
+    let (nodes, users) = (Partition::new().await, ["ann", "bob"].map(|name| key(Table::Users, name)));
+    nodes.commit(|draft| users.iter().for_each(|user| draft.put(user.clone(), "{}".to_owned(), None))).await;
+    assert!(nodes.heal().await.is_empty());
+    nodes.group.hold(1);
+    nodes.commit(|draft| draft.put(key(Table::Users, "late"), "{}".to_owned(), None)).await;
+    for (user, is_writable) in users.iter().zip([true, false]) {
+        if !is_writable {
+            std::fs::remove_dir_all(nodes.directory.path()).unwrap();
+        }
+        let editor = Editor::new(&nodes.cut_off, None, Author::default());
+        let revoke = |draft: &mut Draft<'_>| {
+            draft.mark_as_revocation();
+            assert!(draft.remove(user));
+        };
+        change(&editor, revoke).await.unwrap();
+        let warning = editor.finish().await.unwrap();
+        assert_eq!(warning.contains("restarts"), !is_writable, "{warning}");
+    }
 }
 
 #[tokio::test(start_paused = true)]

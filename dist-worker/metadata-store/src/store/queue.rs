@@ -1,7 +1,7 @@
 //! Keeps this node's pending changes on disk, commits pending changes in order, and decides which pending changes are
 //! in force.
 
-use super::{ChangeError, Store, Turn};
+use super::{ChangeError, Outcome, Store, Turn};
 use crate::command::Command;
 use crate::txn::Refusal;
 use crate::{Pending, Queue, Table};
@@ -103,7 +103,7 @@ impl Store {
         drop(self.view.refresh());
     }
 
-    pub(super) async fn enqueue(&self, turn: &Turn, change: Pending) -> Result<(), ChangeError> {
+    pub(super) async fn enqueue(&self, turn: &Turn, change: Pending) -> Result<Outcome, ChangeError> {
         let mut queue = Queue::clone(&self.queue.borrow());
         if queue.changes.is_empty() {
             queue.lineage = self.view.lineage();
@@ -111,18 +111,17 @@ impl Store {
         if queue.lineage != self.view.lineage() || !queue.has_room_for(&change) {
             return Err(ChangeError::QueueFull);
         }
-        let is_revocation = change.is_revocation;
+        let (id, is_revocation) = (change.id(), change.is_revocation);
         queue.changes.push(change);
         match self.replace_queue(turn, queue, if is_revocation { Storage::Optional } else { Storage::Required }).await {
-            Ok(()) => {}
-            Err(error) if is_revocation => warn!(
-                %error,
-                "can't write {}, so a pending change is lost if this node restarts; check the disk",
-                self.queue_file.display()
-            ),
-            Err(error) => return Err(ChangeError::QueueUnwritable(error.to_string())),
+            Ok(()) => Ok(Outcome::Pending(id)),
+            Err(error) if is_revocation => {
+                let file = self.queue_file.display();
+                warn!(%error, "can't write {file}, so a pending change is lost if this node restarts; check the disk");
+                Ok(Outcome::PendingInMemory(id))
+            }
+            Err(error) => Err(ChangeError::QueueUnwritable(error.to_string())),
         }
-        Ok(())
     }
 
     /// Stores a new queue, and puts it into force. This completes and keeps the turn even if the caller is cancelled.
