@@ -96,6 +96,12 @@ fn a_port_that_was_left_over_from_the_previous_client_is_ignored() {
 }
 
 #[test]
+fn fingerprints_equal_those_that_earlier_releases_have_recorded() {
+    let recorded = [9_617_631_487_501_282_173, 17_134_486_962_731_686_052];
+    assert_eq!(FILES.map(|bytes| open(bytes).unwrap().fingerprint), recorded);
+}
+
+#[test]
 fn any_changed_byte_is_read_or_refused() {
     for bytes in FILES {
         for at in (0..bytes.len()).step_by(17) {
