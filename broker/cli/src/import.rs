@@ -159,6 +159,15 @@ fn import_acl(source: &Path, text: &str, target: &Path) -> Result<(), CliError> 
              without placeholders",
         );
     }
+    if translation.has_users {
+        output::warn("rules for usernames apply only to clients that Hermod authenticates; all others are anonymous");
+    }
+    if translation.has_clients {
+        output::warn(
+            "clients choose their own client IDs. If EMQX authenticated them, as with `user_id_type = clientid`, set \
+             `auth.userIsClientId: true`, or any user can get the rights of another one's client ID",
+        );
+    }
     let (rules, word) = (count(translation.rules as u64, "rule"), management::words::shell(&target.to_string_lossy()));
     output::line(format_args!("translated {rules} into {}; apply them with `hermod acl set {word}`", target.display()))
 }

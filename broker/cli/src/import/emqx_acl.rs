@@ -20,6 +20,10 @@ pub(super) struct Translation {
     pub(super) is_complete: bool,
     /// Whether a topic contains the client ID or the username.
     pub(super) has_placeholders: bool,
+    /// Whether a rule depends on the username.
+    pub(super) has_users: bool,
+    /// Whether a rule depends on the client ID.
+    pub(super) has_clients: bool,
 }
 
 /// Clients that have one of the usernames and one of the client ids. An empty list matches all.
@@ -64,8 +68,10 @@ pub(super) fn translate(text: &str) -> Result<Translation, Vec<String>> {
         _ => false,
     });
     let has_placeholders = yaml.contains("%c") || yaml.contains("%u");
+    let has_users = yaml.contains("%u") || yaml.contains(", users: ");
+    let has_clients = yaml.contains("%c") || yaml.contains(", clients: ");
     if errors.is_empty() {
-        Ok(Translation { yaml, rules: rules.len(), is_complete, has_placeholders })
+        Ok(Translation { yaml, rules: rules.len(), is_complete, has_placeholders, has_users, has_clients })
     } else {
         Err(errors)
     }
