@@ -13,8 +13,15 @@ const SYSTEM_FOLDERS: [&str; 2] = ["/etc/ssl/certs", "/etc/pki/tls/certs"];
 pub(super) enum Local<'a> {
     /// It runs in the node.
     Inside,
-    /// It is a client, of the listener with this URL if there is one.
-    Client(Option<&'a str>),
+    /// It is a client, of this listener if there is one.
+    Client(Option<&'a LocalListener>),
+}
+
+/// Listener at which `hermod bridge` reaches the node.
+pub(super) struct LocalListener {
+    pub(super) url: String,
+    /// Whether the bridge connects anonymously, because the listener may not know its `local_username`.
+    pub(super) omits_login: bool,
 }
 
 /// Converts a bridge. Returns `None` if the connection would have less protection than in Mosquitto.
@@ -38,15 +45,16 @@ pub(super) fn convert(bridge: &Part<'_>, local: Local<'_>, host_name: &str) -> R
             let login = ["local_clientid", "local_username", "local_password"];
             login.into_iter().filter_map(|name| settings.find(name)).for_each(Setting::ignore);
         }
-        Local::Client(local_url) => {
-            if local_url.is_none() {
+        Local::Client(listener) => {
+            if listener.is_none() {
                 head.warn("the node has no listener without TLS, so set `local.url` in the file of the bridge");
             }
             file.set("name", quoted(head.peek()));
-            file.set("local.url", quoted(local_url.unwrap_or("mqtt://127.0.0.1:1883")));
+            file.set("local.url", quoted(listener.map_or("mqtt://127.0.0.1:1883", |it| &it.url)));
             file.set("local.clientId", text("local_clientid").unwrap_or_else(|| quoted(&format!("local.{remote_id}"))));
-            file.set_some("local.username", text("local_username"));
-            file.set_some("local.password", text("local_password"));
+            let login = |name| text(name).filter(|_| listener.is_none_or(|it| !it.omits_login));
+            file.set_some("local.username", login("local_username"));
+            file.set_some("local.password", login("local_password"));
             file.set_some("local.cleanSession", settings.take_flag("local_cleansession").or(is_clean));
         }
     }

@@ -1,5 +1,6 @@
 //! Converts the listeners of Mosquitto, each with its address, certificates, users and rules.
 
+use super::bridges::LocalListener;
 use super::logins::Logins;
 use super::mosquitto::{Imported, Machine};
 use super::node_file::{NodeFile, list, quoted};
@@ -30,7 +31,7 @@ const UNSAFE_WITHOUT: [(&str, Option<&str>, &str); 4] = [
     ),
 ];
 
-/// Imports the listeners, or the one with `port`. Returns the URL at which a bridge reaches the node, if there is one.
+/// Imports the listeners, or the one with `port`. Returns the one at which a bridge reaches the node, if there is one.
 ///
 /// # Errors
 /// Fails if no listener is left, or if one would allow more than in Mosquitto.
@@ -39,7 +40,7 @@ pub(super) fn import<'a>(
     port: Option<u16>,
     machine: &Machine<'_>,
     imported: &mut Imported,
-) -> Result<Option<String>, String> {
+) -> Result<Option<LocalListener>, String> {
     let listeners = merged(wanted(sections, port)?);
     let logins = listeners.iter().map(|it| Logins::of(sections, (it.head, it.settings), machine));
     let logins = logins.collect::<Result<Vec<_>, _>>()?;
@@ -97,8 +98,10 @@ pub(super) fn import<'a>(
         imported.notes.push(note.to_owned());
     }
     // A bridge of Mosquitto needs no password, and its imported session is anonymous.
-    let anonymous = listeners.iter().zip(&logins).filter(|(_, logins)| logins.is_anonymous).map(|(it, _)| it);
-    Ok(anonymous.chain(&listeners).find_map(Listener::local_url))
+    let all = listeners.iter().zip(&logins);
+    Ok(all.clone().filter(|(_, logins)| logins.is_anonymous).chain(all).find_map(|(listener, logins)| {
+        Some(LocalListener { url: listener.local_url()?, omits_login: logins.is_anonymous && !is_common })
+    }))
 }
 
 /// Returns the listeners for MQTT that have a TCP port, or the one with `wanted`. Reports the settings of the others.

@@ -87,14 +87,14 @@ pub(super) fn convert(settings: &[Setting], port: Option<u16>, machine: &Machine
                     payloads are small";
         imported.notes.push(note.to_owned());
     }
-    let local_url = listeners::import(&sections, port, machine, &mut imported)?;
+    let listener = listeners::import(&sections, port, machine, &mut imported)?;
     if imported.has_rules && !machine.has_bridges_in_node && !sections.bridges.is_empty() {
         let note = "the bridges run in the node, where they are exempt from the ACL as in Mosquitto; `hermod bridge` \
                     would need rules for its topics";
         imported.notes.push(note.to_owned());
     }
     let is_inside = machine.has_bridges_in_node || imported.has_rules;
-    let local = if is_inside { Local::Inside } else { Local::Client(local_url.as_deref()) };
+    let local = if is_inside { Local::Inside } else { Local::Client(listener.as_ref()) };
     for bridge in &sections.bridges {
         let Some(file) = bridges::convert(bridge, local, machine.host_name)? else { continue };
         match local {
