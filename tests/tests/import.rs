@@ -277,20 +277,25 @@ fn a_session_keeps_its_username_unless_only_an_anonymous_listener_fits() -> io::
     );
     let node = Node::start(NodeSetup { server, ..NodeSetup::default() })?;
     assert_eq!(node.ask("POST /api/v1/users", &[], r#"{"name": "ann", "password": "secret"}"#)?.0, 200);
-    let cases = [
-        (Some(shared), "ann", true),
-        (Some(shared), "unchecked", false),
-        (Some(open), "ann", false),
-        (Some(8883), "of-disabled-listener", true),
-        (None, "ann", true),
-        (None, "unchecked", false),
-    ];
-    for (number, (port, user, is_kept)) in (1..).zip(cases) {
-        let (id, state) = (format!("device-{number}"), json!({"user": user, "port": port, "expirySeconds": 600}));
+    let import = |number: u32, id: &str, state| {
         let sessions = json!([{"number": number, "clientId": id, "state": state}]);
-        let data = json!({"source": "0123456789abcdef", "sessions": sessions});
-        let (status, result) = node.ask("POST /api/v1/import", &[], &data.to_string())?;
-        assert_eq!((status, result.contains("is now anonymous")), (200, port == Some(open)), "{result}");
+        node.ask("POST /api/v1/import", &[], &json!({"source": "0123456789abcdef", "sessions": sessions}).to_string())
+    };
+    let (status, why) = import(3, "device-3", json!({"user": "ann", "port": open, "expirySeconds": 600}))?;
+    assert!(status == 400 && why.contains("--anonymous-ports"), "{status}: {why}");
+    let cases = [
+        (Some(shared), "ann", false, true),
+        (Some(shared), "unchecked", false, false),
+        (Some(open), "ann", true, true),
+        (Some(open), "unchecked", false, false),
+        (Some(8883), "of-disabled-listener", false, true),
+        (None, "ann", false, true),
+        (None, "unchecked", false, false),
+    ];
+    for (number, (port, user, is_checked, is_kept)) in (1..).zip(cases) {
+        let id = format!("device-{number}");
+        let state = json!({"user": user, "port": port, "isUserChecked": is_checked, "expirySeconds": 600});
+        assert_eq!(import(number, &id, state)?.0, 200);
         let anonymous = Connect::persistent(Level::V5, &id);
         if is_kept {
             assert_eq!(Client::refused(node.mqtt(), &anonymous)?, 0x85, "{user} at {port:?}");

@@ -21,6 +21,7 @@ use management::words::count;
 use mosquitto::{Machine, convert, fate};
 use mqtt_bridge::BridgeFile;
 use node_config::Loaded;
+use sessions::AnonymousPorts;
 use settings::{Fate, Setting};
 use std::fs::{File, OpenOptions};
 use std::io::{Read, Write};
@@ -67,6 +68,11 @@ pub struct ImportArgs {
     #[arg(long, value_name = "NAME")]
     tenant: Option<String>,
 
+    /// Ports at which Mosquitto checked no usernames, such as 1883,9001, or `none`. Their sessions become anonymous,
+    /// and the others belong to their users. Default: the ports at which the node has no users
+    #[arg(long, value_name = "PORTS")]
+    anonymous_ports: Option<AnonymousPorts>,
+
     #[command(flatten, next_help_heading = "Node")]
     node: NodeArgs,
 }
@@ -80,7 +86,8 @@ pub type CheckFiles = fn(&Loaded) -> Result<(), CliError>;
 /// Fails if the file can't be read or imported, or if the new file can't be written.
 pub fn import(args: &ImportArgs, check_files: CheckFiles) -> Result<(), CliError> {
     if is_database(&args.file) {
-        return sessions::import(&args.file, &args.node.node()?.of_tenant(args.tenant.clone()));
+        let node = args.node.node()?.of_tenant(args.tenant.clone());
+        return sessions::import(&args.file, &node, args.anonymous_ports.as_ref());
     }
     if let Some(text) = base_files::read(&args.file).ok().filter(|text| emqx_acl::is_one(text)) {
         return import_acl(&args.file, &text, args.output.as_deref().unwrap_or(Path::new("acl.yml")));
@@ -127,10 +134,11 @@ pub fn import(args: &ImportArgs, check_files: CheckFiles) -> Result<(), CliError
              of the bridge below `local`. With --bridges-in-node, the node runs the bridge itself"
         ))?;
     }
+    let ports = imported.anonymous_ports.map(|ports| format!(" --anonymous-ports {ports}")).unwrap_or_default();
     match imported.database {
         Some(database) => output::line(format_args!(
             "to keep the sessions and retained messages, stop Mosquitto, run `hermod start --config {output} -D \
-             stateStoreConfig.awaitImport=true`, and then `hermod import {} --config {output}`",
+             stateStoreConfig.awaitImport=true`, and then `hermod import {} --config {output}{ports}`",
             database.display()
         )),
         None => Ok(()),

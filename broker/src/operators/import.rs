@@ -75,7 +75,6 @@ impl Nodes {
             Ok(found.filter(|message| self.fits(tenant, message, is_retained, &mut left_out)).map(Arc::new).collect())
         };
         let (retained, published) = (messages(&data.retained, true)?, messages(&data.published, false)?);
-        let warnings: Vec<_> = data.sessions.iter().filter_map(|session| self.lost_owner(tenant, session)).collect();
         let sessions = data.sessions.into_iter().map(|session| self.session_of(tenant, source, session, &mut left_out));
         let sessions: Vec<ImportedSession> = sessions.collect::<Result<_, _>>()?;
 
@@ -97,7 +96,7 @@ impl Nodes {
         }
         if data.is_last || !published.is_empty() {
             let Some(added) = self.route_search.go_on(&self.node, &data.source, ROUTES_WITHIN).await else {
-                return Ok(ImportResult { left_out, warnings, is_unfinished: true, deletions: None });
+                return Ok(ImportResult { left_out, is_unfinished: true, deletions: None });
             };
             added.map_err(|error| {
                 AskError::Failed(format!("the imported sessions get no new messages yet: {error}; import them again"))
@@ -106,7 +105,7 @@ impl Nodes {
         for message in published {
             publish_message(&self.node, Entrance::Import, tenant, message, || Ok(())).await?;
         }
-        Ok(ImportResult { left_out, warnings, is_unfinished: false, deletions: None })
+        Ok(ImportResult { left_out, is_unfinished: false, deletions: None })
     }
 
     /// Returns the number under which the session store remembers an import. The store skips what it remembers, so the
@@ -204,6 +203,7 @@ impl Nodes {
     }
 
     fn state_of(&self, id: &ClientKey, state: ForeignState) -> Result<ImportedState, AskError> {
+        self.check_owner(id, &state)?;
         let (settings, owner) = (self.node.tenants.settings(&id.tenant), self.owner_of(id, &state));
         let received = state.received.into_iter().map(NonZeroU16::new).collect::<Option<_>>();
         let expiry_secs = state.expiry_seconds.min(settings.max_session_expiry_seconds);
@@ -227,20 +227,20 @@ impl Nodes {
         })
     }
 
-    /// Returns a warning if only the port of a session makes it anonymous. The port may have had users at the other
-    /// broker.
-    fn lost_owner(&self, tenant: &TenantId, session: &ForeignSession) -> Option<String> {
-        let state = session.state.as_ref()?;
-        let (user, port) = (state.user.as_ref()?, state.port?);
-        let id = ClientKey { tenant: tenant.clone(), client: ClientId::new(session.client_id.clone()).ok()? };
-        let is_owned = |port| !self.owner_of(&id, &ForeignState { port, ..state.clone() }).is_empty();
-        (!state.is_user_doubtful && !is_owned(Some(port)) && is_owned(None)).then(|| {
-            format!(
-                "the session of client {:?} is now anonymous, because port {port} doesn't know its user {user:?}; if \
-                 the former broker checked passwords at this port, end the session with `hermod client --end-session`",
-                session.client_id
-            )
-        })
+    /// Fails if only the port of a session would make it anonymous. The port may have had users at the other broker,
+    /// and either guess would keep a client from its session.
+    fn check_owner(&self, id: &ClientKey, state: &ForeignState) -> Result<(), AskError> {
+        let (Some(user), Some(port)) = (&state.user, state.port) else { return Ok(()) };
+        let is_owned = |port| !self.owner_of(id, &ForeignState { port, ..state.clone() }).is_empty();
+        if state.is_user_doubtful || is_owned(Some(port)) || !is_owned(None) {
+            return Ok(());
+        }
+        Err(AskError::Refused(format!(
+            "client {:?} sent the username {user:?} to port {port}, where this node has no such user, so its session may \
+             or may not belong to that user. Repeat the import with `--anonymous-ports` and the ports at which Mosquitto \
+             checked no usernames, or with `--anonymous-ports none`",
+            id.client.as_str()
+        )))
     }
 
     /// Returns the owner of an imported session.
@@ -252,7 +252,8 @@ impl Nodes {
         let client = Principal { tenant: id.tenant.clone(), user, client: id.client.clone(), accepted: None };
         // A listener without users serves only the default tenant.
         let listeners = if id.tenant == TenantId::default() { self.ports.listeners_at(state.port) } else { Vec::new() };
-        let is_trusted = self.node.access.trusts_imported_name(&client, &listeners, is_doubtful);
+        let is_trusted = state.is_user_checked && !is_doubtful
+            || self.node.access.trusts_imported_name(&client, &listeners, is_doubtful);
         self.node.owner_for_import(id, &if is_trusted { named } else { ByteString::new() })
     }
 }

@@ -5,6 +5,7 @@ use super::logins::Logins;
 use super::mosquitto::{Imported, Machine};
 use super::node_file::{NodeFile, list, quoted};
 use super::sections::Sections;
+use super::sessions::AnonymousPorts;
 use super::settings::{Section, Setting};
 use super::syntax::words_before_remark;
 
@@ -80,6 +81,14 @@ pub(super) fn import<'a>(
         let note =
             "Hermod accepts WebSocket clients only at the paths / and /mqtt; if yours use another one, set `wsPath`";
         imported.notes.push(note.to_owned());
+    }
+    let ports = |has_users| -> Vec<u16> {
+        let all = listeners.iter().zip(&logins);
+        all.filter(|(_, logins)| logins.has_users() == has_users).map(|(listener, _)| listener.port).collect()
+    };
+    let (checked, open) = (ports(true), ports(false));
+    if port.is_none() && !checked.is_empty() && open.iter().all(|port| !checked.contains(port)) {
+        imported.anonymous_ports = Some(AnonymousPorts(open));
     }
     imported.has_rules = logins.iter().any(|logins| logins.has_rules);
     if imported.has_rules {

@@ -161,6 +161,10 @@ impl Logins {
         })
     }
 
+    pub(super) fn has_users(&self) -> bool {
+        self.users_file.is_some() || !self.providers.is_empty()
+    }
+
     /// Writes the users and rules into a configuration file. `section` is empty for the node, or ends with a dot.
     pub(super) fn write(&self, file: &mut NodeFile, section: &str) {
         let mut set = |key: &str, value: Option<&str>| file.set_some(&format!("{section}{key}"), value);

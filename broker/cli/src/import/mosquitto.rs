@@ -4,6 +4,7 @@ use super::bridges::{self, Local};
 use super::listeners;
 use super::node_file::NodeFile;
 use super::sections::Sections;
+use super::sessions::AnonymousPorts;
 use super::settings::{Fate, Section, Setting};
 use node_config::NodeConfig;
 use std::path::{Path, PathBuf};
@@ -20,6 +21,8 @@ pub(super) struct Imported {
     pub(super) bridges: Vec<(String, NodeFile)>,
     /// File with the sessions and retained messages of Mosquitto.
     pub(super) database: Option<PathBuf>,
+    /// Ports without users, if others have some, and the port of a client tells which kind it has used.
+    pub(super) anonymous_ports: Option<AnonymousPorts>,
 }
 
 /// The machine on which Mosquitto runs.

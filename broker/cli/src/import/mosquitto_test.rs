@@ -23,6 +23,32 @@ fn import(text: &str, port: Option<u16>) -> Result<(String, Vec<String>), String
 }
 
 #[test]
+fn the_anonymous_ports_are_named_if_they_tell_which_usernames_were_checked() {
+    let (open, private) = ("allow_anonymous true", "password_file passwd");
+    for (listeners, wanted) in [
+        (format!("listener 1883\n{open}\nlistener 1884\n{private}\nlistener 1885\n{open}"), Some("1883,1885")),
+        (format!("listener 1883\n{private}"), Some("none")),
+        (format!("listener 1883\n{open}"), None),
+        (format!("listener 1883 127.0.0.1\n{open}\nlistener 1883 192.0.2.1\n{private}"), None),
+    ] {
+        let ports = converted(&format!("per_listener_settings true\n{listeners}\n"), None).unwrap().0.anonymous_ports;
+        assert_eq!(ports.as_ref().map(ToString::to_string).as_deref(), wanted, "{listeners}");
+        assert_eq!(wanted.map(|text| text.parse().unwrap()), ports);
+    }
+}
+
+#[test]
+fn a_bridge_sends_its_login_only_to_a_listener_that_knows_it() {
+    let bridge = "connection cloud\naddress a\ntopic # out\nlocal_username ann\nlocal_password a\n";
+    let own = "per_listener_settings true\nlistener 1883\npassword_file a\nlistener 1884\npassword_file b";
+    for (listeners, port, logs_in) in [(own, ":1884", false), ("listener 1883\npassword_file a", ":1883", true)] {
+        let imported = converted(&format!("{listeners}\nallow_anonymous true\n{bridge}"), None).unwrap().0;
+        let file = imported.bridges[0].1.to_string();
+        assert!(file.contains(port) && file.contains("username: ann") == logs_in, "{file}");
+    }
+}
+
+#[test]
 fn listeners_files_and_limits_have_their_counterparts() {
     let conf = "# the house\n\
         listener 1883 127.0.0.1\n\

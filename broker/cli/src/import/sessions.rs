@@ -11,7 +11,10 @@ use management::model::{ForeignData, ForeignMessage, ForeignSession, ForeignStat
 use management::words::{count, now_millis};
 use mqtt_codec::{Role, has_discouraged_characters};
 use serde_json::json;
+use std::fmt;
+use std::num::NonZeroU16;
 use std::path::Path;
+use std::str::FromStr;
 use std::time::{Duration, Instant};
 
 /// Size at which a request is sent. A single message may be larger.
@@ -25,12 +28,32 @@ const BRIDGE_EXPIRY_SECS: u32 = 86_400;
 /// Number of packet ids in MQTT.
 const PACKET_IDS: u64 = 65_535;
 
+/// Ports at which Mosquitto checked no usernames. Its database doesn't record that.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct AnonymousPorts(pub(super) Vec<u16>);
+
+impl FromStr for AnonymousPorts {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let ports = text.split(',').filter(|_| text != "none").map(|port| port.parse().map(NonZeroU16::get));
+        ports.collect::<Result<_, _>>().map(Self).map_err(|_| "expected ports such as 1883,9001, or `none`")
+    }
+}
+
+impl fmt::Display for AnonymousPorts {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let ports: Vec<_> = self.0.iter().map(u16::to_string).collect();
+        if ports.is_empty() { f.write_str("none") } else { f.write_str(&ports.join(",")) }
+    }
+}
+
 /// Imports the file of a stopped Mosquitto.
 ///
 /// # Errors
 /// Fails if the file is damaged or of another kind; then nothing is sent. Also fails if the node can't be reached or
 /// refuses the data.
-pub(super) fn import(path: &Path, node: &Node) -> Result<(), CliError> {
+pub(super) fn import(path: &Path, node: &Node, anonymous: Option<&AnonymousPorts>) -> Result<(), CliError> {
     let mut database = Database::open(path).map_err(|why| CliError::Import(format!("{}: {why}", path.display())))?;
     if !database.is_final {
         output::warn(
@@ -90,11 +113,16 @@ pub(super) fn import(path: &Path, node: &Node) -> Result<(), CliError> {
             let stored = database.message(queued.message).map_err(failed)?;
             unreleased.extend(stored.and_then(|it| sender.publish(&it, it.qos, it.retain, 1, 0)));
         }
+        let is_checked = anonymous.filter(|_| session.port > 0).map(|ports| !ports.0.contains(&session.port));
+        session.user.take_if(|_| is_checked == Some(false));
         sender.sessions += 1;
-        messages += sender.session(number, &client_id, &session, &database).map_err(|error| match error {
-            Failure::File(why) => failed(why),
-            Failure::Node(error) => error,
-        })?;
+        messages +=
+            sender.session(number, &client_id, &session, is_checked == Some(true), &database).map_err(|error| {
+                match error {
+                    Failure::File(why) => failed(why),
+                    Failure::Node(error) => error,
+                }
+            })?;
         sender.report(all);
     }
     sender.finish(unreleased)?;
@@ -213,6 +241,7 @@ impl<'a> Sender<'a> {
         number: u64,
         client_id: &str,
         session: &Session,
+        is_user_checked: bool,
         database: &Database,
     ) -> Result<u64, Failure> {
         let numbers = numbers(&session.outgoing);
@@ -222,6 +251,7 @@ impl<'a> Sender<'a> {
         let state = ForeignState {
             user: session.user.clone(),
             is_user_doubtful: session.is_user_doubtful,
+            is_user_checked,
             port: Some(session.port).filter(|port| *port > 0),
             expiry_seconds: session.expiry_secs,
             asleep_since_millis: asleep_since(session),
@@ -270,7 +300,6 @@ impl<'a> Sender<'a> {
                 output::note("the node is still connecting the sessions with their topics");
                 continue;
             }
-            result.warnings.iter().for_each(output::warn);
             for why in result.left_out {
                 self.left_out += 1;
                 output::warn(format_args!("left out {why}"));

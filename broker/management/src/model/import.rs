@@ -30,9 +30,6 @@ pub struct ForeignData {
 pub struct ImportResult {
     /// Messages and sessions that were left out, each with the reason.
     pub left_out: Vec<String>,
-    /// Warnings about sessions that were imported.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub warnings: Vec<String>,
     /// Whether the node needs more time to connect the sessions with their topics. Send the same part again then.
     pub is_unfinished: bool,
     /// Identifiers of the tenant's latest deletions. If the previous part's result lacks one of them, the tenant was
@@ -76,8 +73,11 @@ pub struct ForeignState {
     /// Whether the client may have had no user name. Then the name counts only if the listener of the client requires
     /// one.
     pub is_user_doubtful: bool,
-    /// TCP port to which the client was connected. The session belongs to a client without a user name if a
-    /// listener of this node with that port has no users, and no other one could accept the name.
+    /// Whether the other broker is known to have authenticated the user.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_user_checked: bool,
+    /// TCP port to which the client was connected. Without `isUserChecked`, the session is anonymous if this node has
+    /// no users at that port. If another listener could accept the name, the import is refused instead.
     pub port: Option<u16>,
     /// Seconds that the session outlives a connection; 4,294,967,295 means for ever.
     pub expiry_seconds: u32,
