@@ -174,6 +174,22 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn an_operator_can_remove_a_route_that_has_no_subscription() {
+        let cluster = Cluster::start(1).await;
+        let (node, tenant) = (&cluster.members[0].node, TenantId::default());
+        sleeping(&cluster, "offline").await;
+        let _connected = cluster.connect(0, persistent(Version::V5, "connected")).await;
+        for client in ["offline", "connected"] {
+            let (inbox, filter) = (id(&tenant, client).unwrap(), SubscriptionFilter::parse(&"a".into()).unwrap());
+            let version = node.inbox.ownership(&inbox).unwrap().version;
+            let orphan = Route::to_inbox(inbox, version.into(), filter, SubscriptionOptions::default());
+            node.dist.add(vec![orphan]).await.unwrap();
+            assert_eq!(change(node, &tenant, client, "a", None).await, Some(Ok(())));
+            assert_eq!(node.dist.route_count(), 0, "{client}");
+        }
+    }
+
+    #[tokio::test]
     async fn a_session_counts_as_disconnected_again_although_its_store_did_not_answer() {
         const CLIENT: &str = "meter-7";
         let cluster = Cluster::start(1).await;
