@@ -84,6 +84,7 @@ const LOSSLESS: u8 = 34;
 const ASSIGN_CONNECTED: u8 = 35;
 /// [`ASSIGN`] that also assigns a number to the message, as [`ASSIGN_CONNECTED`] does.
 const ASSIGN_ENDED: u8 = 36;
+const BEGIN_UNSUBSCRIBE: u8 = 37;
 
 /// First format version of the Raft log with [`DEFER_WILLS`] and [`RESUME_EXPIRY`].
 pub(crate) const RESTORE_END_FORMAT: u32 = 5;
@@ -107,6 +108,8 @@ pub(crate) const EXTENDED_FORMAT: u32 = 5;
 pub(crate) const WILL_RULES_FORMAT: u32 = 5;
 /// First format version of the Raft log with [`ASSIGN_ENDED`], and with commands of a [`Giver::Connected`].
 pub(crate) const GIVING_FORMAT: u32 = 5;
+/// First format version of the Raft log with [`BEGIN_UNSUBSCRIBE`].
+pub(crate) const UNSUBSCRIBING_FORMAT: u32 = 5;
 
 /// Decoded command that changes persistent sessions.
 #[derive(Clone, Debug)]
@@ -156,6 +159,11 @@ pub(crate) enum Command {
         is_retry: bool,
         inserts: Vec<InsertCommand>,
         due: Due,
+    },
+    /// Marks subscriptions whose routes are about to be removed.
+    BeginUnsubscribe {
+        version: SessionVersion,
+        filters: Vec<SubscriptionFilter>,
     },
     Unsubscribe {
         version: SessionVersion,
@@ -433,8 +441,17 @@ fn read_extended(r: &mut Reader) -> Result<bool, WireError> {
     Ok(!r.is_empty() && r.u8()? != 0)
 }
 
+/// Encodes [`Command::BeginUnsubscribe`]. Needs [`UNSUBSCRIBING_FORMAT`].
+pub(crate) fn begin_unsubscribe(version: SessionVersion, filters: &[SubscriptionFilter]) -> Bytes {
+    with_filters(BEGIN_UNSUBSCRIBE, version, filters)
+}
+
 pub(crate) fn unsubscribe(version: SessionVersion, filters: &[SubscriptionFilter]) -> Bytes {
-    let mut out = begin(UNSUBSCRIBE, 32 + 32 * filters.len());
+    with_filters(UNSUBSCRIBE, version, filters)
+}
+
+fn with_filters(kind: u8, version: SessionVersion, filters: &[SubscriptionFilter]) -> Bytes {
+    let mut out = begin(kind, 32 + 32 * filters.len());
     put_version(&mut out, version);
     put_varint(&mut out, filters.len() as u64);
     for filter in filters {
@@ -623,6 +640,10 @@ impl Command {
                 })?,
                 reports_next: read_extended(&mut r)?,
             },
+            BEGIN_UNSUBSCRIBE => Self::BeginUnsubscribe {
+                version: read_version(&mut r)?,
+                filters: read_list(&mut r, SubscriptionFilter::decode)?,
+            },
             UNSUBSCRIBE => Self::Unsubscribe {
                 version: read_version(&mut r)?,
                 filters: read_list(&mut r, SubscriptionFilter::decode)?,
@@ -694,7 +715,7 @@ mod tests {
     proptest! {
         #[test]
         fn any_bytes_are_read_or_refused(
-            kind in 0u8..=ASSIGN_ENDED,
+            kind in 0u8..=BEGIN_UNSUBSCRIBE,
             bytes in prop::collection::vec(any::<u8>(), 0..64),
         ) {
             let mut command = vec![FORMAT, kind];

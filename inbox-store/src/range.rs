@@ -187,6 +187,7 @@ impl SessionRange {
                     first_seq: 1,
                     sent_upto: 0,
                     retained_due: Vec::new(),
+                    may_lack_routes: false,
                     unfreed: 0..0,
                     forgotten_upto: 0,
                     ended_subscriptions: 0,
@@ -289,6 +290,19 @@ impl SessionRange {
             return Ok(());
         }
         reply::read_done(self.change(command::retained_queued(version, filter, &due)).await?)
+    }
+
+    pub(crate) async fn begin_unsubscribe(
+        &self,
+        version: SessionVersion,
+        filters: &[SubscriptionFilter],
+    ) -> Result<bool, InboxError> {
+        if !self.range.may_write(command::UNSUBSCRIBING_FORMAT) {
+            return Ok(false);
+        }
+        let command = command::begin_unsubscribe(version, filters);
+        let first = self.range.mutate_from_reserve(command.clone());
+        reply::read_done(self.change_surely(command, first).await?.0).map(|()| true)
     }
 
     pub(crate) async fn unsubscribe(

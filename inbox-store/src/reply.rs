@@ -199,8 +199,10 @@ pub(crate) fn attached(attached: &Attached) -> Bytes {
         options.encode_to(&mut out);
     }
     // Nodes of earlier releases can't read the rest, and send no command that leads to it.
-    let has_last_fields =
-        attached.ended_subscriptions > 0 || attached.forgotten_upto > 0 || !attached.leaving.is_empty();
+    let has_last_fields = attached.ended_subscriptions > 0
+        || attached.forgotten_upto > 0
+        || attached.may_lack_routes
+        || !attached.leaving.is_empty();
     if !attached.unfreed.is_empty() || !attached.retained_due.is_empty() || has_last_fields {
         match &attached.unfreed {
             none if none.is_empty() => out.put_u8(0),
@@ -220,6 +222,7 @@ pub(crate) fn attached(attached: &Attached) -> Bytes {
     if has_last_fields {
         put_varint(&mut out, attached.ended_subscriptions);
         put_varint(&mut out, attached.forgotten_upto);
+        out.put_u8(u8::from(attached.may_lack_routes));
         attached.leaving.iter().for_each(|seq| put_varint(&mut out, *seq));
     }
     out.into()
@@ -364,7 +367,8 @@ pub(crate) fn read_attached(reply: Bytes) -> Result<Attached, AttachError> {
             let index = |r: &mut Reader| r.varint().map(|index| usize::try_from(index).unwrap_or(usize::MAX));
             retained_due = read_list(&mut r, |r| Ok((index(r)?, subscription::read_after(r)?)))?;
         }
-        let (ended_subscriptions, forgotten_upto) = if r.is_empty() { (0, 0) } else { (r.varint()?, r.varint()?) };
+        let (ended_subscriptions, forgotten_upto, may_lack_routes) =
+            if r.is_empty() { (0, 0, false) } else { (r.varint()?, r.varint()?, r.u8()? != 0) };
         let leaving = std::iter::from_fn(|| (!r.is_empty()).then(|| r.varint())).collect::<Result<_, _>>()?;
         let version = Some(version).filter(|version| version.attach > 0);
         Ok(Attached {
@@ -376,6 +380,7 @@ pub(crate) fn read_attached(reply: Bytes) -> Result<Attached, AttachError> {
             first_seq,
             sent_upto,
             retained_due,
+            may_lack_routes,
             unfreed,
             forgotten_upto,
             ended_subscriptions,
@@ -415,6 +420,7 @@ mod tests {
             first_seq: 4,
             sent_upto: 6,
             retained_due: vec![(0, None), (0, Some(base_types::TopicName::new("a/b").unwrap()))],
+            may_lack_routes: true,
             unfreed: all_ids(4, 6),
             forgotten_upto: 8,
             ended_subscriptions: 2,

@@ -319,6 +319,20 @@ impl InboxStore {
         self.range_of(inbox).queue_retained(version, (filter, &upto.map(Some)), page, is_retry)
     }
 
+    /// Records that the routes of these subscriptions are about to be removed, see [`Attached::may_lack_routes`].
+    /// Returns `false` and does nothing while a node runs release 0.3.0.
+    ///
+    /// # Errors
+    /// As [`Self::unsubscribe`].
+    pub async fn begin_unsubscribe(
+        &self,
+        inbox: &ClientKey,
+        version: SessionVersion,
+        filters: &[SubscriptionFilter],
+    ) -> Result<bool, InboxError> {
+        self.dispatch(filters, |filters| self.range_of(inbox).begin_unsubscribe(version, filters)).await
+    }
+
     /// Removes subscriptions of a persistent session. Returns for each whether it existed before.
     ///
     /// # Errors

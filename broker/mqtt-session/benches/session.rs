@@ -41,6 +41,7 @@ fn session(now: Instant) -> Session {
         first_seq: 1,
         sent_upto: 1,
         retained_due: Vec::new(),
+        may_lack_routes: false,
         unfreed: 0..0,
         forgotten_upto: 0,
         ended_subscriptions: 0,

@@ -179,6 +179,9 @@ pub struct Attached {
     /// Subscriptions whose retained messages are not all queued yet, because their connection ended too soon. Each has
     /// its index in `subscriptions`, and the last topic that is queued.
     pub retained_due: Vec<(usize, Option<TopicName>)>,
+    /// Whether an earlier connection has begun to remove one of the subscriptions. Its route may be gone, or its
+    /// removal may still be in flight, so this connection must set the routes again.
+    pub may_lack_routes: bool,
     /// Message numbers whose packet ids the client may hold for QoS 2 messages that were lost or dropped.
     /// Unless the range is empty, a QoS 2 message from its start on must wait for [`Commit::freeing`].
     pub unfreed: Range<u64>,

@@ -1,11 +1,23 @@
 //! Subscription of a persistent session. Key: kind (1 byte), session number (8 bytes) and topic filter. Value:
 //! subscription options. `base_types::wire` encodes filter and options. While retained messages are due, the last topic
-//! that is queued follows with its length, or an empty one.
+//! that is queued follows with its length, or an empty one. Once the removal has begun, `#` follows in its place.
 
 use super::{KeyKind, below};
 use base_types::wire::{Reader, WireError, put_prefixed};
 use base_types::{SubscriptionFilter, SubscriptionOptions, TopicName};
 use bytes::Bytes;
+
+/// End of the value of a subscription whose removal has begun: a text of one byte that is no topic.
+const UNSUBSCRIBING: &[u8] = b"\x01#";
+
+/// Value of a subscription.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Stored {
+    pub(crate) options: SubscriptionOptions,
+    pub(crate) due: Due,
+    /// Whether a connection has begun to remove the subscription.
+    pub(crate) is_unsubscribing: bool,
+}
 
 pub(crate) fn key(incarnation: u64, filter: &SubscriptionFilter) -> Vec<u8> {
     let mut key = below(KeyKind::Subscription, incarnation).to_vec();
@@ -52,13 +64,20 @@ pub(crate) fn encode_with_due(options: &SubscriptionOptions, due: &Due) -> Vec<u
     out
 }
 
-pub(crate) fn decode(value: &[u8]) -> Result<SubscriptionOptions, WireError> {
-    Ok(decode_with_due(value)?.0)
+pub(crate) fn encode_unsubscribing(options: &SubscriptionOptions) -> Vec<u8> {
+    [&encode(options), UNSUBSCRIBING].concat()
 }
 
-pub(crate) fn decode_with_due(value: &[u8]) -> Result<(SubscriptionOptions, Due), WireError> {
+pub(crate) fn decode(value: &[u8]) -> Result<SubscriptionOptions, WireError> {
+    Ok(decode_all(value)?.options)
+}
+
+pub(crate) fn decode_all(value: &[u8]) -> Result<Stored, WireError> {
     let mut r = Reader::new(Bytes::copy_from_slice(value));
-    Ok((SubscriptionOptions::decode(&mut r)?, read_due(&mut r)?))
+    let (options, rest) = (SubscriptionOptions::decode(&mut r)?, r.rest());
+    let is_unsubscribing = rest == UNSUBSCRIBING;
+    let due = if is_unsubscribing { None } else { read_due(&mut Reader::new(rest))? };
+    Ok(Stored { options, due, is_unsubscribing })
 }
 
 #[cfg(test)]
@@ -70,6 +89,19 @@ mod tests {
     fn filter() -> impl Strategy<Value = SubscriptionFilter> {
         "(\\$(o)?share/[a-z]{1,3}/)?([a-z]{0,3}/|\\+/){0,4}([a-z]{1,3}|#|\\+)"
             .prop_map(|text| SubscriptionFilter::parse(&ByteString::from(text)).unwrap())
+    }
+
+    #[test]
+    fn the_begun_removal_is_told_from_any_due_topic() {
+        let options = SubscriptionOptions::default();
+        for due in [None, Some(None), Some(Some(TopicName::new("a").unwrap()))] {
+            let value = encode_with_due(&options, &due);
+            assert_eq!(decode_all(&value), Ok(Stored { options, due, is_unsubscribing: false }));
+        }
+        assert_eq!(
+            decode_all(&encode_unsubscribing(&options)),
+            Ok(Stored { options, due: None, is_unsubscribing: true })
+        );
     }
 
     proptest! {

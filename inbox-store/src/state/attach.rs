@@ -69,6 +69,7 @@ impl State {
                 first_seq: 1,
                 sent_upto: 0,
                 retained_due: Vec::new(),
+                may_lack_routes: false,
                 unfreed: 0..0,
                 forgotten_upto: 0,
                 ended_subscriptions: 0,
@@ -149,10 +150,10 @@ impl State {
             inbox.forget_inbound_before(WallMs(recovered_at), space);
         }
         inbox.save_record(space);
-        let (subscriptions, retained_due) = if inbox.subscriptions.all == 0 {
-            Default::default()
+        let Subscriptions { all: subscriptions, retained_due, may_lack_routes } = if inbox.subscriptions.all == 0 {
+            Subscriptions::default()
         } else {
-            subscriptions_with_due(version.incarnation, space)?
+            read_subscriptions(version.incarnation, space)?
         };
         let first_seq = inbox.released.iter().map(|released| released.seq).fold(inbox.seqs.first(), u64::min);
         let unfreed = match &inbox.record.rollback {
@@ -166,6 +167,7 @@ impl State {
             session_present: kept.is_some(),
             subscriptions,
             retained_due,
+            may_lack_routes,
             unfreed,
             forgotten_upto: inbox.record.rollback.as_ref().filter(|_| is_stamped).map_or(0, |it| it.forgotten_upto),
             ended_subscriptions: if kept.is_none() { subscribed } else { 0 },
@@ -585,20 +587,26 @@ pub(crate) fn subscriptions(
     incarnation: u64,
     space: &dyn KvRead,
 ) -> Result<Vec<(SubscriptionFilter, SubscriptionOptions)>, KvError> {
-    Ok(subscriptions_with_due(incarnation, space)?.0)
+    Ok(read_subscriptions(incarnation, space)?.all)
 }
 
-/// Subscriptions of a session, and [`Attached::retained_due`].
-type WithDue = (Vec<(SubscriptionFilter, SubscriptionOptions)>, Vec<(usize, Option<TopicName>)>);
+/// Subscriptions of a session, as [`Attached`] describes them.
+#[derive(Default)]
+struct Subscriptions {
+    all: Vec<(SubscriptionFilter, SubscriptionOptions)>,
+    retained_due: Vec<(usize, Option<TopicName>)>,
+    may_lack_routes: bool,
+}
 
-fn subscriptions_with_due(incarnation: u64, space: &dyn KvRead) -> Result<WithDue, KvError> {
-    let (mut found, mut due, mut failed) = (Vec::new(), Vec::new(), None);
+fn read_subscriptions(incarnation: u64, space: &dyn KvRead) -> Result<Subscriptions, KvError> {
+    let (mut found, mut failed) = (Subscriptions::default(), None);
     let keys = all_below(KeyKind::Subscription, incarnation);
     space.scan(&keys.start..&keys.end, &mut |key, value| {
-        match subscription::decode_key(key).and_then(|filter| Ok((filter, subscription::decode_with_due(value)?))) {
-            Ok((filter, (options, after))) => {
-                due.extend(after.map(|after| (found.len(), after)));
-                found.push((filter, options));
+        match subscription::decode_key(key).and_then(|filter| Ok((filter, subscription::decode_all(value)?))) {
+            Ok((filter, stored)) => {
+                found.retained_due.extend(stored.due.map(|after| (found.all.len(), after)));
+                found.may_lack_routes |= stored.is_unsubscribing;
+                found.all.push((filter, stored.options));
             }
             Err(error) => failed = Some(error),
         }
@@ -606,6 +614,6 @@ fn subscriptions_with_due(incarnation: u64, space: &dyn KvRead) -> Result<WithDu
     })?;
     match failed {
         Some(error) => Err(corrupt("read a subscription")(error)),
-        None => Ok((found, due)),
+        None => Ok(found),
     }
 }

@@ -227,6 +227,7 @@ impl State {
             Command::RetainedPage { version, filter, is_retry, inserts, due } => {
                 self.retained_page(cx, version, (&filter, &due), is_retry, &inserts, space)
             }
+            Command::BeginUnsubscribe { version, filters } => self.begin_unsubscribe(version, &filters, space),
             Command::Unsubscribe { version, filters } => self.unsubscribe(version, &filters, space),
             Command::DetachRuns { current, from, max, defer_secs } => {
                 let fate = defer_secs.map_or(inbox_api::WillFate::Publish, |secs| inbox_api::WillFate::Defer { secs });

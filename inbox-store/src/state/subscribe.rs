@@ -3,19 +3,15 @@
 use super::State;
 use crate::command::InsertCommand;
 use crate::ledger::TenantUsage;
-use crate::schema::subscription::{self, Due};
+use crate::schema::subscription::{self, Due, Stored};
 use crate::{corrupt, reply};
 use base_kv_api::{ApplyCx, KvError, KvSpace};
 use base_types::{SubscriptionFilter, SubscriptionOptions};
 use bytes::Bytes;
 use inbox_api::{SessionVersion, SubscriptionCount};
 
-fn read(key: &[u8], space: &dyn KvSpace) -> Result<Option<(SubscriptionOptions, Due)>, KvError> {
-    space
-        .get(key)?
-        .map(|value| subscription::decode_with_due(&value))
-        .transpose()
-        .map_err(corrupt("read a subscription"))
+fn read(key: &[u8], space: &dyn KvSpace) -> Result<Option<Stored>, KvError> {
+    space.get(key)?.map(|value| subscription::decode_all(&value)).transpose().map_err(corrupt("read a subscription"))
 }
 
 impl State {
@@ -44,7 +40,7 @@ impl State {
             let stored = read(&key, space)?;
             let there = stored.is_some();
             let is_due = marks_due && options.gets_retained(filter, there);
-            let due = if is_due { Some(None) } else { stored.and_then(|(_, due)| due) };
+            let due = if is_due { Some(None) } else { stored.and_then(|stored| stored.due) };
             space.put(&key, &subscription::encode_with_due(options, &due));
             if !there {
                 inbox.subscriptions.add(filter);
@@ -69,7 +65,7 @@ impl State {
             return Ok(reply::fenced());
         }
         let key = subscription::key(version.incarnation, filter);
-        if let Some((options, Some(_))) = read(&key, space)? {
+        if let Some(Stored { options, due: Some(_), .. }) = read(&key, space)? {
             space.put(&key, &subscription::encode_with_due(&options, due));
         }
         Ok(reply::done())
@@ -89,13 +85,30 @@ impl State {
             return Ok(reply::fenced());
         }
         let stored = read(&subscription::key(version.incarnation, filter), space)?;
-        if stored.is_none_or(|(_, stored)| is_retry && stored == *due) {
+        if stored.is_none_or(|stored| is_retry && stored.due == *due) {
             return Ok(reply::done());
         }
         for insert in inserts {
             self.insert(cx, insert, space)?;
         }
         self.retained_queued(version, filter, due, space)
+    }
+
+    pub(super) fn begin_unsubscribe(
+        &mut self,
+        version: SessionVersion,
+        filters: &[SubscriptionFilter],
+        space: &mut dyn KvSpace,
+    ) -> Result<Bytes, KvError> {
+        if self.owned(version).is_none() {
+            return Ok(reply::fenced());
+        }
+        for key in filters.iter().map(|filter| subscription::key(version.incarnation, filter)) {
+            if let Some(stored) = read(&key, space)? {
+                space.put(&key, &subscription::encode_unsubscribing(&stored.options));
+            }
+        }
+        Ok(reply::done())
     }
 
     pub(super) fn unsubscribe(

@@ -55,6 +55,7 @@ impl Inbox {
             first_seq,
             sent_upto: self.sent_upto,
             retained_due: Vec::new(),
+            may_lack_routes: false,
             unfreed: 0..0,
             forgotten_upto: 0,
             ended_subscriptions: 0,

@@ -145,6 +145,7 @@ pub fn nothing_attached() -> Attached {
         first_seq: 1,
         sent_upto: 1,
         retained_due: Vec::new(),
+        may_lack_routes: false,
         unfreed: 0..0,
         forgotten_upto: 0,
         ended_subscriptions: 0,
