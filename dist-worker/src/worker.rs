@@ -156,10 +156,7 @@ impl DistWorker {
 
     /// Returns those of the given routes that have to be added. Leaves out a route if it is stored already, or if a
     /// newer connection of the same client has stored its own.
-    ///
-    /// # Errors
-    /// When the replica can't be read.
-    pub fn missing(&self, mut routes: Vec<Route>) -> Result<Vec<Route>, DistError> {
+    fn missing(&self, mut routes: Vec<Route>) -> Result<Vec<Route>, DistError> {
         routes.retain(|route| route.filter.stream().is_none());
         let mut failed = None;
         let read = self.range.read(&mut |keys| {

@@ -118,6 +118,8 @@ pub enum Fate {
     Lost,
     /// The command is not applied, and the caller gets an error after which it does not repeat the command.
     Refused,
+    /// Like [`Self::Refused`], but the error waits for [`Doubtful::release`].
+    RefusedLate,
     /// The command waits for [`Doubtful::release`].
     Late,
     /// The command is applied, but its reply waits for [`Doubtful::release`].
@@ -170,6 +172,7 @@ impl RangeClient for Doubtful {
     fn mutate(&self, command: Bytes) -> MutateFuture {
         let has = |text: &str| text.is_empty() || command.windows(text.len()).any(|part| part == text.as_bytes());
         let doubt = self.doubt.lock().take_if(|(text, _)| has(text));
+        let refused = || Err(MutateError::Stopped { cause: "the test refuses it".to_owned() });
         match doubt {
             None => self.range.mutate(command),
             Some((_, Fate::Unheard)) => {
@@ -192,8 +195,14 @@ impl RangeClient for Doubtful {
                     reply
                 })
             }
-            Some((_, Fate::Refused)) => {
-                Box::pin(std::future::ready(Err(MutateError::Stopped { cause: "the test refuses it".to_owned() })))
+            Some((_, Fate::Refused)) => Box::pin(std::future::ready(refused())),
+            Some((_, Fate::RefusedLate)) => {
+                let (released, done) = (Arc::clone(&self.released), Arc::clone(&self.late_is_done));
+                Box::pin(async move {
+                    released.notified().await;
+                    done.store(true, Ordering::Relaxed);
+                    refused()
+                })
             }
             Some((_, fate)) => {
                 if fate == Fate::Done {

@@ -50,6 +50,8 @@ pub(crate) enum Reason {
     SubscriptionWithdrawn,
     /// The authorization service failed when it was asked about the subscriptions of a resumed session.
     SubscriptionUndecided,
+    /// An UNSUBSCRIBE has failed halfway, so only a new connection gets the subscription's messages again.
+    UnsubscribeInterrupted,
     /// The tenant of the client has reached a quota.
     Quota { setting: &'static str, text: &'static str },
     /// The clients of the tenant may not connect.
@@ -102,6 +104,9 @@ impl Reason {
             Self::SubscriptionUndecided => {
                 "the subscriptions of the session could not be authorized: the authorization service is unavailable"
             }
+            Self::UnsubscribeInterrupted => {
+                "a store became unavailable during an UNSUBSCRIBE; the subscription works again when the client reconnects"
+            }
             Self::Quota { text, .. } => text,
             Self::TenantDisabled => "the tenant of the client is disabled",
             Self::DamagedDeletion => "the deletion record of the client's tenant is damaged",
@@ -132,6 +137,7 @@ impl Reason {
             )
             | Self::WillUndecided
             | Self::SubscriptionUndecided
+            | Self::UnsubscribeInterrupted
             | Self::LoginEnded
             | Self::OtherIdentity
             | Self::Condition(_)

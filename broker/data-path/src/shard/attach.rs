@@ -11,7 +11,6 @@ use crate::delivery::confirmation::FRESH_WAIT;
 use crate::delivery::connections::{Announcement, ClientConnection, ConnectionNumber};
 use crate::delivery::latest_connections::{PublisherConnection, SETTLES};
 use crate::delivery::live::SessionRef;
-use crate::delivery::routes::SessionRoutes;
 use crate::delivery::routing::DeliveryPath;
 use crate::delivery::waiting::{Superseded, Turn};
 use crate::records::refusals::Reason;
@@ -438,11 +437,14 @@ impl Shard {
         drop(admission);
         let mut attached = result?;
         // An earlier login may have changed the rules and failed before it set the routes, which nothing records.
+        let has_new_rules = |version: SessionVersion| {
+            self.node.inbox.is_spread()
+                && (Some(version.incarnation) != unchanged || has_user && self.is_filtered_by_publishers(&attached))
+        };
         if let Some(version) = attached.version
             && !attached.subscriptions.is_empty()
-            && self.node.inbox.is_spread()
-            && (Some(version.incarnation) != unchanged || has_user && self.is_filtered_by_publishers(&attached))
-            && let Err(cause) = Box::pin(self.announce_rules(&id, version, lineage, &attached)).await
+            && (attached.may_lack_routes || has_new_rules(version))
+            && let Err(cause) = Box::pin(self.renew_routes(&id, version, lineage, &attached)).await
         {
             self.give_back(id, Ok(Opened { attached, review: Review::Passed }));
             return Err(AttachError::Inbox(InboxError::Unavailable { cause }));
@@ -454,11 +456,6 @@ impl Shard {
             Some(client) => Box::pin(self.review_stored(me, &client, &id, lineage, &mut attached, precheck)).await,
             None => Review::Passed,
         };
-        // A review that doesn't pass leaves no subscriptions here.
-        if let Some(version) = attached.version.filter(|_| !attached.subscriptions.is_empty()) {
-            let routes = SessionRoutes { node: &self.node, id: &id, version, lineage };
-            Box::pin(routes.add_missing(&attached.subscriptions)).await;
-        }
         Ok(Opened { attached, review })
     }
 
@@ -495,9 +492,10 @@ impl Shard {
         self.node.access.accepts_wide_filters() || session.subscriptions.iter().any(|(filter, _)| is_group(filter))
     }
 
-    /// Sets the routes of a session again, because an earlier connection may have had other access rules. With
-    /// several ranges, a publisher's node confirms only its routes. They now tell it if its sessions are outdated.
-    async fn announce_rules(
+    /// Sets the routes of a session again, because an earlier connection has begun to remove one, or may have had other
+    /// access rules. With several ranges, a publisher's node confirms only its routes. They now tell it if its sessions
+    /// are outdated.
+    async fn renew_routes(
         self: &Rc<Self>,
         id: &ClientKey,
         version: SessionVersion,

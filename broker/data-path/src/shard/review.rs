@@ -392,7 +392,8 @@ impl Withdrawal<'_> {
         let mut checked = session.first_seq;
         // The subscriptions stay until their messages are gone, so that the next review finds them after a failure.
         let drop_messages = async { self.drop_messages(checked, abandoned).await.map(|next| checked = next) };
-        SessionRoutes { node, id, version, lineage }.unsubscribe_after(&self.denied, drop_messages).await?;
+        let routes = SessionRoutes { node, id, version, lineage };
+        routes.unsubscribe_after(&self.denied, drop_messages).await.map_err(|error| error.cause)?;
         // A restore may have added messages for them meanwhile.
         self.drop_messages(checked, abandoned).await.map(drop)
     }

@@ -5,7 +5,7 @@ use super::ask::Asked;
 use super::connection::Conn;
 use super::retained::Cursor;
 use super::streams::Opening;
-use super::subscribe_order::{SubscribeOrder, Turn};
+use super::subscribe_order::{Change, Stored, SubscribeOrder, Turn};
 use super::takeover::taken_over;
 use crate::delivery::confirmation::CLIENT_TIMEOUT;
 use crate::delivery::confirmation::FRESH_WAIT;
@@ -22,7 +22,7 @@ use mqtt_auth::Subscribing;
 use mqtt_codec::ReasonCode;
 use mqtt_session::{Event, OpId, SubscribeEntry, SubscribeOutcome};
 use std::cell::RefCell;
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::rc::Rc;
 use std::time::Instant;
 use tokio::sync::oneshot;
@@ -41,7 +41,8 @@ pub(super) const OF_OPERATOR: OpId = OpId(u64::MAX);
 /// Subscriptions of one session.
 #[derive(Default)]
 pub(super) struct Subscriptions {
-    /// Topic filters as the client sent them, so a shared one begins with `$share/`.
+    /// Topic filters as the client sent them, so a shared one begins with `$share/`. Pending packets count as
+    /// successful.
     pub(super) filters: HashSet<Box<str>, foldhash::fast::RandomState>,
     /// Number of SUBSCRIBEs and UNSUBSCRIBEs that have not taken effect yet.
     pub(super) pending: usize,
@@ -49,13 +50,6 @@ pub(super) struct Subscriptions {
 }
 
 impl Subscriptions {
-    /// Counts a SUBSCRIBE or UNSUBSCRIBE as pending, and returns its place in the order of these packets. `stored` are
-    /// the topic filters that it changes in the stored session.
-    pub(super) fn begin<'a>(&mut self, stored: impl Iterator<Item = &'a SubscriptionFilter>) -> Turn {
-        self.pending += 1;
-        self.order.next(stored.map(SubscriptionFilter::to_text))
-    }
-
     /// No longer counts a SUBSCRIBE or UNSUBSCRIBE as pending, because it has taken effect or failed.
     pub(super) fn end(&mut self) {
         self.pending -= 1;
@@ -66,6 +60,19 @@ impl Subscriptions {
 }
 
 impl Conn {
+    /// Counts a SUBSCRIBE or UNSUBSCRIBE as pending, and returns its place in the order of these packets. Call it
+    /// before the packet changes [`Subscriptions::filters`].
+    pub(super) fn begin_change<'a>(
+        &mut self,
+        change: Change,
+        filters: impl Iterator<Item = &'a SubscriptionFilter>,
+    ) -> Turn {
+        let stored = filters.filter(|_| self.session.has_inbox());
+        let stored = stored.map(|filter| (filter.to_text(), self.subscription(filter))).collect();
+        self.subscriptions.pending += 1;
+        self.subscriptions.order.next(change, stored)
+    }
+
     /// Returns whether the client has subscriptions that end with its connection. No store keeps messages for them.
     pub(super) fn subscribes_live(&self) -> bool {
         self.is_open() && !self.session.has_inbox() && !self.subscriptions.filters.is_empty()
@@ -126,12 +133,10 @@ impl Shard {
         recount: Option<Recount>,
     ) {
         let (granted, outcomes, why) = self.check_filters(conn, entries, allowed);
+        let turn = conn.begin_change(Change::Subscribe, granted.iter().map(|(_, entry)| &entry.filter));
         for (_, entry) in &granted {
             conn.remember_options(&entry.filter, entry.options);
         }
-        let is_stored = conn.session.has_inbox();
-        let stored = granted.iter().filter(|_| is_stored).map(|(_, entry)| &entry.filter);
-        let turn = conn.subscriptions.begin(stored);
         let mut request = Request { me: conn.me, op, turn, granted, outcomes, why };
         if conn.session.has_inbox()
             && let Some(inbox) = conn.inbox()
@@ -355,14 +360,10 @@ impl Shard {
             }
             turn.wait().await;
             for (index, filter, options, existed) in &added {
-                // The route of a subscription that existed before is committed already. But an earlier SUBSCRIBE that
-                // failed meanwhile may have removed the subscription.
-                let remains = || shard.node.live_read().options(&tenant, filter, me).is_some();
-                if is_committed || *existed && remains() {
+                if shard.finish_live(me, filter, *existed, is_committed) {
                     cursors.extend(Cursor::new(filter, *options, *existed));
                 } else {
                     outcomes[*index] = SubscribeOutcome::Failed(ReasonCode::UnspecifiedError);
-                    shard.undo_subscription(me, filter);
                 }
             }
             let filters: Vec<_> = added.into_iter().map(|(_, filter, ..)| filter).collect();
@@ -391,12 +392,13 @@ impl Shard {
             turn.may_commit().await;
             // Without a cluster, a message that is retained from now on reaches the session when it is published.
             let marks_due = shard.node.other_nodes.is_in_cluster() || shard.node.retain.topic_count() > 0;
-            let lineage = shard.node.inbox.lineage_of(&id);
+            let (lineage, mut made) = (shard.node.inbox.lineage_of(&id), HashMap::new());
             let existed = match shard.node.inbox.subscribe_with_retained(&id, version, list, marks_due).await {
                 Ok((existed, next_seq)) => {
                     if let Some(conn) = shard.find(me) {
                         conn.borrow_mut().rare().latest.record_backlog(next_seq);
                     }
+                    made.extend(granted.iter().map(|(_, entry)| (entry.filter.to_text(), Some(entry.clone()))));
                     let added: HashSet<&str> = added.iter().map(AsRef::as_ref).collect();
                     let is_new = |filter: &SubscriptionFilter| added.contains(&*filter.to_text());
                     let has_new = granted.iter().any(|(_, it)| it.filter.stream().is_none() && is_new(&it.filter));
@@ -406,12 +408,7 @@ impl Shard {
                     shard.dispatch(me, taken_over());
                     return;
                 }
-                Err(error) => {
-                    if let Some(conn) = shard.find(me) {
-                        conn.borrow_mut().subscriptions.filters.retain(|text| !added.contains(text));
-                    }
-                    Err(error.to_string())
-                }
+                Err(error) => Err(error.to_string()),
             };
             let mut cursors = Vec::new();
             match existed {
@@ -429,6 +426,7 @@ impl Shard {
                 }
             }
             turn.wait().await;
+            shard.finish_stored(me, &mut turn, &made);
             shard.subscribed(me, op, (outcomes, why), Vec::new());
             drop(turn);
             shard.answer_with_retained(me, cursors).await;
@@ -510,6 +508,29 @@ impl Shard {
         );
     }
 
+    /// Finishes a packet's changes of a persistent session, of which `made` were successful. Takes the others back in
+    /// [`Subscriptions::filters`], because a revocation only reaches the subscriptions that are listed there.
+    pub(super) fn finish_stored(self: &Rc<Self>, me: SessionRef, turn: &mut Turn, made: &HashMap<String, Stored>) {
+        let Some(conn) = self.find(me) else { return };
+        let withdrawn = {
+            let (mut conn, mut has_kept) = (conn.borrow_mut(), false);
+            for (text, stored) in conn.subscriptions.order.finish(turn, made) {
+                if let Some(SubscribeEntry { filter, options }) = stored {
+                    conn.subscriptions.filters.insert(text.into());
+                    conn.remember_options(&filter, options);
+                    has_kept = true;
+                } else {
+                    conn.subscriptions.filters.remove(&*text);
+                }
+            }
+            // The rules may have changed meanwhile.
+            (has_kept && self.has_revoked_subscription(&mut conn)).then(|| conn.subscription_is_withdrawn())
+        };
+        if let Some(event) = withdrawn {
+            self.dispatch_to(&conn, event);
+        }
+    }
+
     fn subscribed(
         self: &Rc<Self>,
         me: SessionRef,
@@ -532,15 +553,26 @@ impl Shard {
         self.dispatch(me, Event::SubscribeExplained(op, outcomes, why));
     }
 
-    /// Removes a subscription of a client without a persistent session, because its route could not be committed.
-    fn undo_subscription(&self, me: SessionRef, filter: &SubscriptionFilter) {
-        if let Some(conn) = self.find(me) {
-            let mut conn = conn.borrow_mut();
+    /// Returns whether a subscription of a client without a persistent session has a committed route, and removes it
+    /// otherwise. If it `existed`, its SUBSCRIBE has committed nothing for it.
+    fn finish_live(&self, me: SessionRef, filter: &SubscriptionFilter, existed: bool, is_committed: bool) -> bool {
+        let Some(conn) = self.find(me) else { return false };
+        let mut conn = conn.borrow_mut();
+        let (tenant, undone) = (conn.identity.tenant.id.clone(), conn.subscriptions.order.undone());
+        // An earlier SUBSCRIBE that has failed meanwhile may have removed the subscription.
+        let has_route = if !undone.is_empty() && undone.remove(&filter.to_text()) {
+            is_committed && !existed && self.node.live_read().options(&tenant, filter, me).is_some()
+        } else {
+            is_committed || existed
+        };
+        if !has_route {
+            undone.insert(filter.to_text());
             conn.subscriptions.filters.remove(&*filter.to_text());
-            self.node.live_write().remove(&conn.identity.tenant.id, filter, me);
+            self.node.live_write().remove(&tenant, filter, me);
             let client = conn.session.client_id();
             debug!(?client, %filter, "refused SUBSCRIBE: the route of the subscription could not be committed");
         }
+        has_route
     }
 
     /// Changes a subscription of a client on behalf of an operator, who gets an answer when this is done. Without

@@ -4,15 +4,16 @@ use super::Shard;
 use super::ask::Asked;
 use super::connection::Conn;
 use super::subscribe::OF_OPERATOR;
-use super::subscribe_order::Turn;
+use super::subscribe_order::{Change, Turn};
 use super::takeover::taken_over;
 use crate::delivery::live::SessionRef;
-use crate::delivery::routes::SessionRoutes;
+use crate::delivery::routes::{NotRemoved, SessionRoutes};
 use crate::records::counters;
+use crate::records::refusals::Reason;
 use base_types::{ClientKey, SubscriptionFilter};
-use inbox_api::{InboxError, SessionVersion};
+use inbox_api::{InboxError, SessionVersion, WillFate};
 use mqtt_codec::ReasonCode;
-use mqtt_session::{Event, OpId, SubscribeEntry, UnsubscribeOutcome};
+use mqtt_session::{Event, OpId, UnsubscribeOutcome};
 use std::rc::Rc;
 use tracing::debug;
 
@@ -35,10 +36,7 @@ impl Shard {
     pub(super) fn unsubscribe_now(self: &Rc<Self>, conn: &mut Conn, op: OpId, mut filters: Vec<SubscriptionFilter>) {
         let denied = if op == OF_OPERATOR { Vec::new() } else { self.take_denied(conn, &mut filters) };
         let request = Request { op, denied };
-        let is_stored = conn.session.has_inbox();
-        let turn = conn.subscriptions.begin(filters.iter().filter(|_| is_stored));
-        let routed = filters.iter().filter(|filter| is_stored && filter.stream().is_none());
-        let had = routed.filter_map(|filter| conn.subscription(filter)).collect();
+        let turn = conn.begin_change(Change::Unsubscribe, filters.iter());
         let existed = filters.iter().map(|filter| conn.subscriptions.filters.remove(&*filter.to_text())).collect();
         if let Some(rare) = &mut conn.rare {
             filters.iter().for_each(|filter| rare.remembered.remove(filter));
@@ -47,7 +45,7 @@ impl Shard {
         if conn.session.has_inbox()
             && let Some(inbox) = conn.inbox()
         {
-            self.unsubscribe_inbox((conn.me, turn), inbox, request, filters, had);
+            self.unsubscribe_inbox((conn.me, turn), inbox, request, filters);
         } else {
             self.unsubscribe_live(conn, turn, request, &filters, existed);
         }
@@ -100,7 +98,6 @@ impl Shard {
         (id, version): (ClientKey, SessionVersion),
         request: Request,
         filters: Vec<SubscriptionFilter>,
-        had: Vec<SubscribeEntry>,
     ) {
         let shard = Rc::clone(self);
         self.spawn_for(me, async move {
@@ -108,39 +105,30 @@ impl Shard {
             turn.may_commit().await;
             let routes =
                 SessionRoutes { node: &shard.node, id: &id, version, lineage: shard.node.inbox.lineage_of(&id) };
-            let outcomes = match routes.unsubscribe(&filters).await {
+            let removed = routes.unsubscribe(&filters).await;
+            // The connection no longer reads a stream in any case.
+            let ended = filters.iter().filter(|filter| removed.is_ok() || filter.stream().is_some());
+            let made = ended.map(|filter| (filter.to_text(), None)).collect();
+            let may_lack_routes = removed.as_ref().is_err_and(|error| error.may_lack_routes);
+            let outcomes = match removed {
                 Ok(existed) => existed.into_iter().map(outcome).collect(),
-                Err(InboxError::Fenced) => {
+                Err(NotRemoved { cause: InboxError::Fenced, .. }) => {
                     shard.dispatch(me, taken_over());
                     return;
                 }
                 Err(error) => {
                     debug!(client = %id.client, %error, "refused UNSUBSCRIBE: the change could not be committed");
-                    shard.keep_subscriptions(me, had);
                     vec![UnsubscribeOutcome::Refused(ReasonCode::UnspecifiedError); filters.len()]
                 }
             };
             turn.wait().await;
+            shard.finish_stored(me, &mut turn, &made);
             shard.unsubscribed(me, request, outcomes);
-        });
-    }
-
-    /// Lists subscriptions again whose removal has failed, because they may still deliver, and so must be reviewed.
-    fn keep_subscriptions(self: &Rc<Self>, me: SessionRef, entries: Vec<SubscribeEntry>) {
-        let Some(conn) = self.find(me) else { return };
-        let withdrawn = {
-            let mut conn = conn.borrow_mut();
-            for SubscribeEntry { filter, options } in entries {
-                if conn.subscriptions.filters.insert(filter.to_text().into()) {
-                    conn.remember_options(&filter, options);
-                }
+            if let Some(conn) = shard.find(me).filter(|_| may_lack_routes) {
+                conn.borrow_mut().report.refusal = Some(Reason::UnsubscribeInterrupted);
+                shard.dispatch_to(&conn, Event::Disconnect { reason: ReasonCode::ServerBusy, will: WillFate::Publish });
             }
-            // The rules may have changed meanwhile.
-            self.has_revoked_subscription(&mut conn).then(|| conn.subscription_is_withdrawn())
-        };
-        if let Some(event) = withdrawn {
-            self.dispatch_to(&conn, event);
-        }
+        });
     }
 
     fn unsubscribed(
@@ -170,7 +158,7 @@ fn outcome(existed: bool) -> UnsubscribeOutcome {
 
 #[cfg(test)]
 mod tests {
-    use crate::testing::{Cluster, Fate, clean, persistent, publish, until};
+    use crate::testing::{Cluster, Device, Fate, clean, persistent, publish, until};
     use base_types::{PacketId, QoS};
     use mqtt_auth::{Access, AccessConfig, Anonymous, ClusterRules, ProviderSpec};
     use mqtt_codec::{Packet, ReasonCode, Unsubscribe, Version};
@@ -188,10 +176,10 @@ mod tests {
         let cluster = Cluster::start(1).await;
         let (member, mut device) = (&cluster.members[0], cluster.connect(0, persistent(Version::V5, "device")).await);
         device.subscribe("news", QoS::AtLeastOnce).await;
-        member.to_inboxes.doom("news", Fate::Unheard);
+        member.to_routes.doom("news", Fate::Unheard);
         device.ask_to_unsubscribe("news").await;
-        until("the subscription is removed", || member.node.inbox.stats().subscriptions.all == 0).await;
-        assert_eq!(member.node.dist.route_count(), 0);
+        until("the route is removed", || member.node.dist.route_count() == 0).await;
+        assert_eq!(member.node.inbox.stats().subscriptions.all, 1);
     }
 
     #[tokio::test]
@@ -199,31 +187,159 @@ mod tests {
         let cluster = Cluster::start(1).await;
         let (member, mut device) = (&cluster.members[0], cluster.connect(0, persistent(Version::V5, "device")).await);
         device.subscribe("news/#", QoS::AtLeastOnce).await;
-        member.to_routes.doom("news", Fate::Refused);
+        member.to_inboxes.doom("news", Fate::Refused);
         device.ask_to_unsubscribe("news/#").await;
         assert!(matches!(device.answer().await, Some(Packet::UnsubAck(ack)) if ack.reason_codes[0].is_error()));
         let mut publisher = cluster.connect(0, clean(Version::V5, "publisher")).await;
         publisher.publish(publish("news/1", "still here", QoS::AtLeastOnce, 1)).await;
         assert_eq!(device.payload().await, "still here");
-        let rules = "rules: [{deny: subscribe, topics: 'news/#', exact: true}, {allow: all, topics: '#'}]";
-        member.node.access.set_cluster_rules(ClusterRules::parse(rules).unwrap());
-        member.node.recheck_access();
-        member.node.shards_have_delivered().await;
-        publisher.publish(publish("news/2", "revoked", QoS::AtLeastOnce, 2)).await;
-        let end = device.read().await;
-        assert!(matches!(&end, Some(Packet::Disconnect(it)) if it.reason_code == ReasonCode::NotAuthorized), "{end:?}");
+        assert!(is_ended_by_revocation(&cluster, device).await);
     }
 
     #[tokio::test]
-    async fn a_resumed_session_gets_back_a_missing_route() {
+    async fn a_client_whose_route_may_be_gone_has_to_resume_its_session() {
         let cluster = Cluster::start(1).await;
-        let mut device = cluster.connect(0, persistent(Version::V5, "device")).await;
+        let (member, mut device) = (&cluster.members[0], cluster.connect(0, persistent(Version::V5, "device")).await);
         device.subscribe("news", QoS::AtLeastOnce).await;
-        assert_eq!(cluster.members[0].node.dist.sweep(&|_, _, _| false).await.unwrap(), 1);
-        let mut device = cluster.connect(0, persistent(Version::V5, "device")).await;
-        let mut publisher = cluster.connect(0, clean(Version::V5, "publisher")).await;
-        publisher.publish(publish("news", "new", QoS::AtLeastOnce, 1)).await;
-        assert_eq!(device.payload().await, "new");
+        member.to_routes.doom("news", Fate::Unheard);
+        device.ask_to_unsubscribe("news").await;
+        until("the route is removed", || member.node.dist.route_count() == 0).await;
+        member.to_inboxes.doom("news", Fate::Refused);
+        member.to_routes.release().await;
+        assert!(matches!(device.answer().await, Some(Packet::UnsubAck(ack)) if ack.reason_codes[0].is_error()));
+        device.send(Packet::PingReq).await;
+        let end = device.read().await;
+        assert!(matches!(&end, Some(Packet::Disconnect(it)) if it.reason_code == ReasonCode::ServerBusy), "{end:?}");
+        let _device = cluster.connect(0, persistent(Version::V5, "device")).await;
+        assert_eq!(member.node.dist.route_count(), 1);
+    }
+
+    /// Revokes the subscription `news/#`, and returns whether that disconnects a client.
+    async fn is_ended_by_revocation(cluster: &Cluster, mut device: Device) -> bool {
+        let node = &cluster.members[0].node;
+        let rules = "rules: [{deny: subscribe, topics: 'news/#', exact: true}, {allow: all, topics: '#'}]";
+        node.access.set_cluster_rules(ClusterRules::parse(rules).unwrap());
+        node.recheck_access();
+        node.shards_have_delivered().await;
+        device.send(Packet::PingReq).await;
+        matches!(device.read().await, Some(Packet::Disconnect(it)) if it.reason_code == ReasonCode::NotAuthorized)
+    }
+
+    #[tokio::test]
+    async fn a_revocation_reaches_what_is_stored_after_overlapping_changes_of_which_some_fail() {
+        const SUBSCRIBE: bool = true;
+        const UNSUBSCRIBE: bool = false;
+        // The first packet always fails.
+        for (existed, packets, second_fails, is_stored) in [
+            (true, [UNSUBSCRIBE, SUBSCRIBE], true, true),
+            (true, [UNSUBSCRIBE, UNSUBSCRIBE], false, false),
+            (false, [SUBSCRIBE, SUBSCRIBE], false, true),
+            (false, [SUBSCRIBE, UNSUBSCRIBE], true, false),
+        ] {
+            let cluster = Cluster::start(1).await;
+            let member = &cluster.members[0];
+            let mut device = cluster.connect(0, persistent(Version::V5, "device")).await;
+            if existed {
+                device.subscribe("news/#", QoS::AtLeastOnce).await;
+            }
+            let store = &member.to_inboxes;
+            store.doom("news", Fate::RefusedLate);
+            for subscribes in packets {
+                match subscribes {
+                    SUBSCRIBE => device.ask_for("news/#", QoS::AtLeastOnce).await,
+                    UNSUBSCRIBE => device.ask_to_unsubscribe("news/#").await,
+                }
+            }
+            device.send(Packet::PingReq).await;
+            assert_eq!(device.read().await, Some(Packet::PingResp));
+            until("the first packet is being committed", || store.has_come()).await;
+            if second_fails {
+                store.doom("news", Fate::Refused);
+            }
+            store.release().await;
+            for fails in [true, second_fails] {
+                let reason = match device.answer().await {
+                    Some(Packet::SubAck(ack)) => ack.reason_codes[0],
+                    Some(Packet::UnsubAck(ack)) => ack.reason_codes[0],
+                    other => panic!("no acknowledgement: {other:?}"),
+                };
+                assert_eq!(reason.is_error(), fails, "{packets:?}");
+            }
+            assert_eq!(member.node.inbox.stats().subscriptions.all, u64::from(is_stored), "{packets:?}");
+            assert_eq!(is_ended_by_revocation(&cluster, device).await, is_stored, "{packets:?}");
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_removal_that_a_resume_has_overtaken_takes_no_route_away() {
+        for (is_spread, fate) in [(false, Fate::Late), (false, Fate::Unheard), (true, Fate::Late)] {
+            let cluster = if is_spread { Cluster::start_spread(2).await } else { Cluster::start(2).await };
+            let mut old = cluster.connect(0, persistent(Version::V5, "device")).await;
+            old.subscribe("news", QoS::AtLeastOnce).await;
+            let routes = &cluster.members[0].to_routes;
+            routes.doom("news", fate);
+            old.ask_to_unsubscribe("news").await;
+            until("the removal is in flight", || routes.has_come()).await;
+            let mut device = cluster.connect(1, persistent(Version::V5, "device")).await;
+            // The old node can't make up for the removal.
+            routes.doom("news", Fate::Refused);
+            routes.release().await;
+            let mut publisher = cluster.connect(1, clean(Version::V5, "publisher")).await;
+            let ack = publisher.publish(publish("news", "new", QoS::AtLeastOnce, 1)).await;
+            assert!(matches!(&ack, Some(Packet::PubAck(it)) if it.reason_code == ReasonCode::Success), "{ack:?}");
+            assert_eq!(device.payload().await, "new");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_route_stays_until_an_earlier_subscribe_has_added_its_replacement() {
+        let cluster = Cluster::start(1).await;
+        let (member, mut device) = (&cluster.members[0], cluster.connect(0, persistent(Version::V5, "device")).await);
+        device.subscribe("site/+", QoS::AtLeastOnce).await;
+        member.to_inboxes.doom("site/#", Fate::Late);
+        device.ask_for("site/#", QoS::AtLeastOnce).await;
+        device.ask_to_unsubscribe("site/+").await;
+        device.send(Packet::PingReq).await;
+        assert_eq!(device.read().await, Some(Packet::PingResp));
+        until("the SUBSCRIBE is being committed", || member.to_inboxes.has_come()).await;
+        // This takes as many commits as the UNSUBSCRIBE would.
+        let mut publisher = cluster.connect(0, persistent(Version::V5, "publisher")).await;
+        publisher.subscribe("other", QoS::AtLeastOnce).await;
+        publisher.unsubscribe("other").await;
+        let ack = publisher.publish(publish("site/1", "between", QoS::AtLeastOnce, 1)).await;
+        assert!(matches!(&ack, Some(Packet::PubAck(it)) if it.reason_code == ReasonCode::Success), "{ack:?}");
+        member.to_inboxes.release().await;
+        assert!(matches!(device.answer().await, Some(Packet::SubAck(_))));
+        assert!(matches!(device.answer().await, Some(Packet::UnsubAck(_))));
+        assert_eq!(device.payload().await, "between");
+    }
+
+    #[tokio::test]
+    async fn a_clean_session_gets_no_subscription_granted_that_an_earlier_failure_has_removed() {
+        for unsubscribes in [false, true] {
+            let cluster = Cluster::start(2).await;
+            let (routes, mut device) =
+                (&cluster.members[0].to_routes, cluster.connect(0, clean(Version::V5, "c")).await);
+            routes.doom("news", Fate::RefusedLate);
+            device.ask_for("news", QoS::AtLeastOnce).await;
+            until("the route is being committed", || routes.has_come()).await;
+            if unsubscribes {
+                device.ask_to_unsubscribe("news").await;
+            }
+            device.ask_for("news", QoS::AtLeastOnce).await;
+            device.send(Packet::PingReq).await;
+            assert_eq!(device.read().await, Some(Packet::PingResp));
+            routes.release().await;
+            let mut granted = Vec::new();
+            while granted.len() < 2 {
+                if let Packet::SubAck(ack) = device.answer().await.unwrap() {
+                    granted.push(!ack.reason_codes[0].is_error());
+                }
+            }
+            let is_subscribed = !cluster.members[0].node.live_read().filters().is_empty();
+            assert_eq!(granted, [false, is_subscribed]);
+            device.subscribe("news", QoS::AtLeastOnce).await;
+        }
     }
 
     #[tokio::test]

@@ -157,7 +157,7 @@ async fn add_missing(node: &Node, range: Option<u64>, mut seen: Option<&mut Vec<
 type Stored = (ClientKey, u64, SubscriptionFilter, SubscriptionOptions);
 
 /// Returns a route that ranks below all connections, so it never replaces or removes one that a connection has set.
-pub(super) fn lowest_route((inbox, incarnation, filter, options): Stored) -> Route {
+fn lowest_route((inbox, incarnation, filter, options): Stored) -> Route {
     Route::to_inbox(inbox, ConnectionOrder { incarnation, number: 0 }, filter, options)
 }
 

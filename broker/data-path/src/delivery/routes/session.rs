@@ -1,16 +1,14 @@
 //! Keeps the routes of one persistent session in step with its subscriptions, although two stores hold them.
 //!
-//! A route must not outlast its subscription, because nothing would authorize it any more (P8). So a removal begins
-//! with the route. If it then fails, the route is restored at once, or else when the client resumes its session.
+//! A route must not outlast its subscription, because nothing would authorize it any more (P8). So a removal marks
+//! the subscription, removes the route, and only then the subscription. A later connection that finds the mark sets the
+//! route again. Its route outranks the removal, however late that arrives (P1, P4).
 
 use crate::delivery::node::Node;
 use base_kv_api::RangeId;
 use base_types::{ClientKey, SubscriptionFilter, SubscriptionOptions};
 use dist_worker::api::Route;
 use inbox_api::{InboxError, SessionVersion};
-use std::collections::BTreeSet;
-use tokio::time::timeout;
-use tracing::debug;
 
 /// Routes to a persistent session, as one of its connections changes them.
 pub struct SessionRoutes<'a> {
@@ -24,8 +22,13 @@ pub struct SessionRoutes<'a> {
     pub lineage: Option<RangeId>,
 }
 
-fn unavailable(cause: impl ToString) -> InboxError {
-    InboxError::Unavailable { cause: cause.to_string() }
+/// Failure to remove subscriptions.
+#[derive(Debug, thiserror::Error)]
+#[error("{cause}")]
+pub struct NotRemoved {
+    pub(crate) cause: InboxError,
+    /// Whether the subscriptions may be left without their routes until the client resumes its session.
+    pub(crate) may_lack_routes: bool,
 }
 
 impl SessionRoutes<'_> {
@@ -33,71 +36,30 @@ impl SessionRoutes<'_> {
     ///
     /// # Errors
     /// Fails if the connection has lost its session, or if a store is unavailable.
-    pub async fn unsubscribe(&self, filters: &[SubscriptionFilter]) -> Result<Vec<bool>, InboxError> {
+    pub async fn unsubscribe(&self, filters: &[SubscriptionFilter]) -> Result<Vec<bool>, NotRemoved> {
         self.unsubscribe_after(filters, async { Ok(()) }).await
     }
 
-    /// Like [`Self::unsubscribe`], but runs `step` when the routes are gone, and the subscriptions are still stored.
+    /// Like [`Self::unsubscribe`], but runs `step` just before the subscriptions are removed.
     pub(crate) async fn unsubscribe_after(
         &self,
         filters: &[SubscriptionFilter],
         step: impl Future<Output = Result<(), InboxError>>,
-    ) -> Result<Vec<bool>, InboxError> {
+    ) -> Result<Vec<bool>, NotRemoved> {
         let Self { node, id, version, .. } = *self;
-        let unsubscribe = async {
-            // Only the session store refuses an older connection.
-            if node.inbox.owns(id, version) {
+        let is_marked = node.inbox.begin_unsubscribe(id, version, filters).await;
+        let is_marked = is_marked.map_err(|cause| NotRemoved { cause, may_lack_routes: false })?;
+        let remove_all = async {
+            // While a node runs release 0.3.0, nothing can be marked, so the routes have to go last.
+            if is_marked {
                 self.remove(filters).await?;
             }
             step.await?;
-            node.inbox.unsubscribe(id, version, filters.to_vec()).await
-        };
-        match unsubscribe.await {
+            let existed = node.inbox.unsubscribe(id, version, filters.to_vec()).await?;
             // A restore may have added the routes again meanwhile.
-            Ok(existed) => self.remove(filters).await.map(|()| existed),
-            Err(InboxError::Unknown) => Err(InboxError::Unknown),
-            Err(error) => {
-                match timeout(node.confirmation.timeout(), node.inbox.subscriptions_of(id, version.incarnation)).await {
-                    Ok(Ok(mut stored)) => {
-                        let filters: BTreeSet<_> = filters.iter().collect();
-                        stored.retain(|(filter, _)| filters.contains(filter));
-                        self.add_missing(&stored).await;
-                    }
-                    _ => debug!(client = %id.client, "the routes of this client are restored only when it reconnects"),
-                }
-                Err(error)
-            }
-        }
-    }
-
-    /// Adds the routes that this node's replica lacks for the session's subscriptions. Usually only reads.
-    pub(crate) async fn add_missing(&self, subscriptions: &[(SubscriptionFilter, SubscriptionOptions)]) {
-        if let Err(error) = self.try_add_missing(subscriptions).await {
-            debug!(client = %self.id.client, %error, "missing routes of this client can't be added; its next connection tries again");
-        }
-    }
-
-    async fn try_add_missing(&self, stored: &[(SubscriptionFilter, SubscriptionOptions)]) -> Result<(), InboxError> {
-        let Self { node, id, version, lineage } = *self;
-        let lowest = |(filter, options): &(SubscriptionFilter, _)| {
-            super::inboxes::lowest_route((id.clone(), version.incarnation, filter.clone(), *options))
+            self.remove(filters).await.map(|()| existed)
         };
-        let missing = node.dist.missing(stored.iter().map(lowest).collect()).map_err(unavailable)?;
-        if missing.is_empty() {
-            return Ok(());
-        }
-        node.confirm_lineage(id, lineage).await?;
-        node.dist.renew(missing.clone()).await.map_err(unavailable)?;
-        // Another connection may have unsubscribed meanwhile.
-        let current = timeout(node.confirmation.timeout(), node.inbox.linearize_range(node.inbox.number_of(id)));
-        current.await.map_err(unavailable)?.map_err(unavailable)?;
-        let mut ended = Vec::new();
-        for route in missing {
-            if !node.inbox.has_subscription(id, version.incarnation, &route.filter).await? {
-                ended.push(route);
-            }
-        }
-        node.dist.remove(ended).await.map_err(unavailable)
+        remove_all.await.map_err(|cause| NotRemoved { cause, may_lack_routes: is_marked })
     }
 
     async fn remove(&self, filters: &[SubscriptionFilter]) -> Result<(), InboxError> {
@@ -106,6 +68,9 @@ impl SessionRoutes<'_> {
             Route::to_inbox(id.clone(), version.into(), filter.clone(), SubscriptionOptions::default())
         };
         node.confirm_lineage(id, lineage).await?;
-        node.dist.remove(filters.iter().map(route).collect()).await.map_err(unavailable)
+        node.dist
+            .remove(filters.iter().map(route).collect())
+            .await
+            .map_err(|error| InboxError::Unavailable { cause: error.to_string() })
     }
 }
