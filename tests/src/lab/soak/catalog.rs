@@ -276,7 +276,19 @@ pub(super) static KINDS: &[Kind] = &[
         "deny-subscription",
         Access,
         revocations::deny_subscription,
-        &[("by", &["rules", "service", "rules-after-crash", "rules-before-restore", "rewritten-file", "unsubscribe"])],
+        &[(
+            "by",
+            &[
+                "rules",
+                "service",
+                "rules-after-crash",
+                "rules-before-restore",
+                "rewritten-file",
+                "unsubscribe",
+                "overtaken-unsubscribe",
+                "replaced-filter",
+            ],
+        )],
     ),
     action(
         "deny-will",

@@ -262,6 +262,12 @@ pub(super) fn deny_subscription(site: &mut Site<'_>) -> io::Result<()> {
     if site.step.is("by", "unsubscribe") {
         return site.without_fault(super::unsubscribes::interrupt);
     }
+    if site.step.is("by", "overtaken-unsubscribe") {
+        return site.without_fault(super::unsubscribes::overtake);
+    }
+    if site.step.is("by", "replaced-filter") {
+        return site.without_fault(super::unsubscribes::replace);
+    }
     if site.step.is("by", "rewritten-file") {
         return site.without_fault(super::unfinished_files::rewrite);
     }
