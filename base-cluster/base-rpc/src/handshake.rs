@@ -4,7 +4,7 @@
 use crate::config::Security;
 use crate::frame::{Frame, Kind};
 use crate::hello::{Hello, Mode, Preface, Verdict, Welcome};
-use crate::net::{TcpStream, reduce_latency};
+use crate::net::{TcpStream, discard_on_close, reduce_latency};
 use crate::noise::{self, Noise};
 use crate::refusal::Refusal;
 use arc_swap::ArcSwap;
@@ -58,6 +58,7 @@ impl Authenticator {
     pub(crate) async fn connect(&self, addr: SocketAddr, hello: &Hello) -> Result<AuthenticatedStream, Refusal> {
         let mut tcp = TcpStream::connect(addr).await?;
         reduce_latency(&tcp)?;
+        discard_on_close(&tcp)?;
         let security = self.security.load_full();
         let mode = mode(&security);
         let (hello, preface) = (hello.encode(), Preface::ok(mode));

@@ -16,3 +16,13 @@ pub(crate) fn reduce_latency(tcp: &TcpStream) -> std::io::Result<()> {
     let _ = socket2::SockRef::from(tcp).set_tcp_thin_linear_timeouts(true);
     Ok(())
 }
+
+/// Makes the kernel discard the unsent requests of a connection when it is closed, also by a crash. Otherwise they
+/// would arrive when a partition heals, and change data that their caller can no longer correct.
+pub(crate) fn discard_on_close(tcp: &TcpStream) -> std::io::Result<()> {
+    #[cfg(not(feature = "sim"))]
+    tcp.set_zero_linger()?;
+    #[cfg(feature = "sim")]
+    let _ = tcp;
+    Ok(())
+}
