@@ -393,22 +393,29 @@ impl Shard {
             // Without a cluster, a message that is retained from now on reaches the session when it is published.
             let marks_due = shard.node.other_nodes.is_in_cluster() || shard.node.retain.topic_count() > 0;
             let (lineage, mut made) = (shard.node.inbox.lineage_of(&id), HashMap::new());
+            let added: HashSet<&str> = added.iter().map(AsRef::as_ref).collect();
+            let needs_route =
+                |it: &SubscribeEntry| it.filter.stream().is_none() && added.contains(&*it.filter.to_text());
+            let stored = |entry: &SubscribeEntry| (entry.filter.to_text(), Some(entry.clone()));
             let existed = match shard.node.inbox.subscribe_with_retained(&id, version, list, marks_due).await {
                 Ok((existed, next_seq)) => {
                     if let Some(conn) = shard.find(me) {
                         conn.borrow_mut().rare().latest.record_backlog(next_seq);
                     }
-                    made.extend(granted.iter().map(|(_, entry)| (entry.filter.to_text(), Some(entry.clone()))));
-                    let added: HashSet<&str> = added.iter().map(AsRef::as_ref).collect();
-                    let is_new = |filter: &SubscriptionFilter| added.contains(&*filter.to_text());
-                    let has_new = granted.iter().any(|(_, it)| it.filter.stream().is_none() && is_new(&it.filter));
+                    made.extend(granted.iter().map(|(_, entry)| stored(entry)));
+                    let has_new = granted.iter().any(|(_, entry)| needs_route(entry));
                     shard.add_routes(&id, version, lineage, routes, has_new, began).await.map(|()| existed)
                 }
                 Err(InboxError::Fenced) => {
                     shard.dispatch(me, taken_over());
                     return;
                 }
-                Err(error) => Err(error.to_string()),
+                Err(error) => {
+                    // A restore or a recovery gives each stored subscription a route, so revocations must know of it.
+                    let may_be_stored = |entry: &&SubscribeEntry| error == InboxError::Unknown && needs_route(entry);
+                    made.extend(granted.iter().map(|(_, entry)| entry).filter(may_be_stored).map(stored));
+                    Err(error.to_string())
+                }
             };
             let mut cursors = Vec::new();
             match existed {

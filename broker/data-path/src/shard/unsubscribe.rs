@@ -234,7 +234,7 @@ mod tests {
             (true, [UNSUBSCRIBE, SUBSCRIBE], true, true),
             (true, [UNSUBSCRIBE, UNSUBSCRIBE], false, false),
             (false, [SUBSCRIBE, SUBSCRIBE], false, true),
-            (false, [SUBSCRIBE, UNSUBSCRIBE], true, false),
+            (false, [SUBSCRIBE, UNSUBSCRIBE], false, false),
         ] {
             let cluster = Cluster::start(1).await;
             let member = &cluster.members[0];
