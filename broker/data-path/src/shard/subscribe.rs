@@ -7,7 +7,6 @@ use super::retained::Cursor;
 use super::streams::Opening;
 use super::subscribe_order::{Change, Stored, SubscribeOrder, Turn};
 use super::takeover::taken_over;
-use crate::delivery::confirmation::CLIENT_TIMEOUT;
 use crate::delivery::confirmation::FRESH_WAIT;
 use crate::delivery::live::SessionRef;
 use crate::records::counters;
@@ -24,9 +23,13 @@ use mqtt_session::{Event, OpId, SubscribeEntry, SubscribeOutcome};
 use std::cell::RefCell;
 use std::collections::{HashMap, HashSet};
 use std::rc::Rc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
 use tracing::{debug, warn};
+
+/// Duration of a SUBSCRIBE above which its client may have unsubscribed on another node meanwhile. That node waits
+/// twice as long for this one before it accepts the client.
+const LATE_ROUTE_AFTER: Duration = Duration::from_millis(25);
 
 /// Number of attempts to remove subscription routes that were committed only after the client had unsubscribed on
 /// another node. Each takes up to [`FRESH_WAIT`].
@@ -468,7 +471,7 @@ impl Shard {
         self.node.confirm_lineage(id, lineage).await.map_err(|error| error.to_string())?;
         let dist = &self.node.dist;
         let added = if has_new { dist.add(routes.clone()).await } else { dist.renew(routes.clone()).await };
-        if self.node.clock.now().saturating_duration_since(began) > CLIENT_TIMEOUT {
+        if self.node.clock.now().saturating_duration_since(began) > LATE_ROUTE_AFTER {
             // SUBACK does not wait for this check, which may take long.
             let (shard, id) = (Rc::clone(self), id.clone());
             super::SHARD.spawn_local(async move { shard.remove_late_routes(&id, version, routes).await });
