@@ -109,7 +109,8 @@ impl Shard {
             // The connection no longer reads a stream in any case.
             let ended = filters.iter().filter(|filter| removed.is_ok() || filter.stream().is_some());
             let made = ended.map(|filter| (filter.to_text(), None)).collect();
-            let may_lack_routes = removed.as_ref().is_err_and(|error| error.may_lack_routes);
+            // An operator repeats the request, and a withdrawal disconnects the client itself.
+            let may_lack_routes = request.op != OF_OPERATOR && removed.as_ref().is_err_and(|it| it.may_lack_routes);
             let outcomes = match removed {
                 Ok(existed) => existed.into_iter().map(outcome).collect(),
                 Err(NotRemoved { cause: InboxError::Fenced, .. }) => {
