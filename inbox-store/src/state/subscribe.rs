@@ -2,6 +2,7 @@
 
 use super::State;
 use crate::command::InsertCommand;
+use crate::inbox::Inbox;
 use crate::ledger::TenantUsage;
 use crate::schema::subscription::{self, Due, Stored};
 use crate::{corrupt, reply};
@@ -15,6 +16,11 @@ fn read(key: &[u8], space: &dyn KvSpace) -> Result<Option<Stored>, KvError> {
 }
 
 impl State {
+    /// Returns the session of a connection that may have ended, unless another one has owned it since.
+    fn last_owned(&mut self, version: SessionVersion) -> Option<&mut Inbox> {
+        self.inboxes.get_mut(&version.incarnation).map(|inbox| &mut **inbox).filter(|inbox| inbox.version() == version)
+    }
+
     /// Updates the counters after the subscriptions of a session have changed. `before` is their former number.
     fn count_subscriptions(&mut self, version: SessionVersion, before: SubscriptionCount) {
         let Some(inbox) = self.inboxes.get(&version.incarnation) else { return };
@@ -60,8 +66,7 @@ impl State {
         due: &Due,
         space: &mut dyn KvSpace,
     ) -> Result<Bytes, KvError> {
-        // The connection may have ended, but no other one may own the session.
-        if self.inboxes.get(&version.incarnation).is_none_or(|inbox| inbox.version() != version) {
+        if self.last_owned(version).is_none() {
             return Ok(reply::fenced());
         }
         let key = subscription::key(version.incarnation, filter);
@@ -100,7 +105,7 @@ impl State {
         filters: &[SubscriptionFilter],
         space: &mut dyn KvSpace,
     ) -> Result<Bytes, KvError> {
-        if self.owned(version).is_none() {
+        if self.last_owned(version).is_none() {
             return Ok(reply::fenced());
         }
         for key in filters.iter().map(|filter| subscription::key(version.incarnation, filter)) {
@@ -111,13 +116,20 @@ impl State {
         Ok(reply::done())
     }
 
+    /// Removes subscriptions. A connection that has ended can only complete a removal that it has begun.
     pub(super) fn unsubscribe(
         &mut self,
         version: SessionVersion,
         filters: &[SubscriptionFilter],
         space: &mut dyn KvSpace,
     ) -> Result<Bytes, KvError> {
-        let Some(inbox) = self.owned(version) else { return Ok(reply::fenced()) };
+        let mut has_begun = false;
+        for filter in filters {
+            has_begun |=
+                read(&subscription::key(version.incarnation, filter), space)?.is_some_and(|it| it.is_unsubscribing);
+        }
+        let inbox = if has_begun { self.last_owned(version) } else { self.owned(version) };
+        let Some(inbox) = inbox else { return Ok(reply::fenced()) };
         let before = inbox.subscriptions;
         let mut existed = Vec::with_capacity(filters.len());
         for filter in filters {

@@ -114,6 +114,8 @@ impl Shard {
         let passing_on = conn.rare.as_mut().and_then(|rare| rare.passing_on.as_deref_mut());
         let passed_on = passing_on.and_then(|passing_on| passing_on.finish().map(Box::pin));
         let (shard, detaching) = (Rc::clone(self), self.detaching.token());
+        // The client's next connection would undo an UNSUBSCRIBE that is halfway done.
+        let subscriptions_changed = conn.subscriptions.order.take_end().filter(|_| conn.session.has_inbox());
         self.releasing.borrow_mut().entry(me).or_default();
         super::SHARD.spawn_local(async move {
             let mut routed = publisher.and_then(|conn| conn.borrow_mut().when_routed(waiting_will));
@@ -131,7 +133,7 @@ impl Shard {
             // Another thread publishes the will.
             shard.send_commands();
             let detach = Detach { inbox: inbox.clone(), version, expiry_secs, will };
-            detach::detach(&node, detach, || shard.release_after(routed, me, claimed)).await;
+            detach::detach(&node, detach, || shard.release_after(routed.or(subscriptions_changed), me, claimed)).await;
             if let Some(has_disconnected) = has_disconnected
                 && has_disconnected.await.is_ok()
             {

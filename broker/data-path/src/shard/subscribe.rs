@@ -49,7 +49,7 @@ pub(super) struct Subscriptions {
     pub(super) filters: HashSet<Box<str>, foldhash::fast::RandomState>,
     /// Number of SUBSCRIBEs and UNSUBSCRIBEs that have not taken effect yet.
     pub(super) pending: usize,
-    order: SubscribeOrder,
+    pub(super) order: SubscribeOrder,
 }
 
 impl Subscriptions {

@@ -93,6 +93,11 @@ impl SubscribeOrder {
         failed
     }
 
+    /// Returns the notification that all packets have taken effect or failed. Call it when the connection ends.
+    pub(super) fn take_end(&mut self) -> Option<oneshot::Receiver<()>> {
+        self.0.as_mut()?.latest.take()
+    }
+
     /// Frees the memory. Call it when no SUBSCRIBE or UNSUBSCRIBE is in progress.
     pub(super) fn clear(&mut self) {
         self.0 = None;

@@ -160,7 +160,7 @@ fn outcome(existed: bool) -> UnsubscribeOutcome {
 #[cfg(test)]
 mod tests {
     use crate::testing::{Cluster, Device, Fate, clean, persistent, publish, until};
-    use base_types::{PacketId, QoS};
+    use base_types::{ClientId, ClientKey, PacketId, QoS, TenantId};
     use mqtt_auth::{Access, AccessConfig, Anonymous, ClusterRules, ProviderSpec};
     use mqtt_codec::{Packet, ReasonCode, Unsubscribe, Version};
     use retain_store::RetainConfig;
@@ -341,6 +341,45 @@ mod tests {
             assert_eq!(granted, [false, is_subscribed]);
             device.subscribe("news", QoS::AtLeastOnce).await;
         }
+    }
+
+    #[tokio::test]
+    async fn an_unsubscribe_takes_effect_although_its_connection_ends_at_once() {
+        for subscribes_first in [false, true] {
+            let cluster = Cluster::start(1).await;
+            let (member, mut device) =
+                (&cluster.members[0], cluster.connect(0, persistent(Version::V5, "device")).await);
+            device.subscribe("news", QoS::AtLeastOnce).await;
+            member.to_routes.doom("news", Fate::Unheard);
+            if subscribes_first {
+                device.ask_for("news/#", QoS::AtLeastOnce).await;
+            }
+            device.ask_to_unsubscribe("news").await;
+            device.send(Packet::PingReq).await;
+            assert_eq!(device.read().await, Some(Packet::PingResp));
+            drop(device);
+            let id = ClientKey { tenant: TenantId::default(), client: ClientId::new("device").unwrap() };
+            until("the session is disconnected", || member.node.inbox.holder(&id).is_none()).await;
+            member.to_routes.release().await;
+            let _device = cluster.connect(0, persistent(Version::V5, "device")).await;
+            assert_eq!(member.node.inbox.stats().subscriptions.all, u64::from(subscribes_first));
+            assert_eq!(member.node.dist.route_count(), usize::from(subscribes_first));
+        }
+    }
+
+    #[tokio::test]
+    async fn a_revocation_reaches_a_subscription_that_may_have_been_stored() {
+        let cluster = Cluster::start(1).await;
+        let (member, mut device) = (&cluster.members[0], cluster.connect(0, persistent(Version::V5, "device")).await);
+        member.to_inboxes.doom("news", Fate::Done);
+        device.ask_for("news/#", QoS::AtLeastOnce).await;
+        while !member.to_inboxes.has_come() {
+            tokio::task::yield_now().await;
+        }
+        member.to_inboxes.doom("news", Fate::Refused);
+        assert!(matches!(device.answer().await, Some(Packet::SubAck(ack)) if ack.reason_codes[0].is_error()));
+        assert_eq!(member.node.inbox.stats().subscriptions.all, 1);
+        assert!(is_ended_by_revocation(&cluster, device).await);
     }
 
     #[tokio::test]
