@@ -267,6 +267,22 @@ fn a_doubtful_session_is_merged_if_its_user_has_already_returned() -> io::Result
 }
 
 #[test]
+fn a_doubtful_session_keeps_its_username_if_no_listener_would_let_the_user_take_it_over() -> io::Result<()> {
+    let node =
+        Node::start(NodeSetup { top: "auth: {providers: [clusterUsers]}\n".to_owned(), ..NodeSetup::default() })?;
+    for (tenant, login) in [("", "bob"), ("?tenant=acme", "acme/bob")] {
+        let bob = r#"{"name": "bob", "password": "secret"}"#;
+        assert_eq!(node.ask(&format!("POST /api/v1/users{tenant}"), &[], bob)?.0, 200);
+        let state = json!({"user": "ann", "isUserDoubtful": true, "port": 1, "expirySeconds": 600});
+        let data = json!({"source": "0123456789abcdef", "sessions": [{"number": 1, "clientId": "c", "state": state}]});
+        assert_eq!(node.ask(&format!("POST /api/v1/import{tenant}"), &[], &data.to_string())?.0, 200);
+        let bob = Connect { login: Some((login, "secret")), ..Connect::persistent(Level::V5, "c") };
+        assert_eq!(Client::refused(node.mqtt(), &bob)?, 0x85, "{login}");
+    }
+    Ok(())
+}
+
+#[test]
 fn a_session_keeps_its_username_unless_only_an_anonymous_listener_fits() -> io::Result<()> {
     // 8883 is also the port of `tlsListener`, which is disabled.
     let (shared, open) = (free_port()?, free_port()?);

@@ -250,10 +250,13 @@ impl Nodes {
         // A client that has already returned as this user settles the doubt.
         let is_doubtful = state.is_user_doubtful && self.node.inbox.owner(id).is_none_or(|owner| owner != named);
         let client = Principal { tenant: id.tenant.clone(), user, client: id.client.clone(), accepted: None };
+        let (access, listeners) = (&self.node.access, self.ports.listeners_at(state.port));
         // A listener without users serves only the default tenant.
-        let listeners = if id.tenant == TenantId::default() { self.ports.listeners_at(state.port) } else { Vec::new() };
-        let is_trusted = state.is_user_checked && !is_doubtful
-            || self.node.access.trusts_imported_name(&client, &listeners, is_doubtful);
+        let is_checked = state.is_user_checked
+            || id.tenant != TenantId::default()
+            || access.trusts_imported_name(&client, &listeners);
+        // An anonymous session suits either client, provided that the user can take it over.
+        let is_trusted = is_checked && !(is_doubtful && access.mixes_users_with_anonymous(&listeners));
         self.node.owner_for_import(id, &if is_trusted { named } else { ByteString::new() })
     }
 }

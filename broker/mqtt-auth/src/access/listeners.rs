@@ -241,17 +241,26 @@ impl Access {
         }
     }
 
-    /// Returns whether an imported session belongs to the user whose name another broker has stored with it, rather
-    /// than to an anonymous client. Its client has used one of `listeners`, or else one that this node lacks. If the
-    /// name `is_doubtful`, the client may have sent none.
+    /// Returns whether another broker has probably checked the username that it has stored with a session. Its client
+    /// has used one of `listeners`, or else one that this node lacks.
     #[must_use]
-    pub fn trusts_imported_name(&self, client: &Principal, listeners: &[&str], is_doubtful: bool) -> bool {
+    pub fn trusts_imported_name(&self, client: &Principal, listeners: &[&str]) -> bool {
         let (checking, ignoring): (Vec<_>, Vec<_>) =
             listeners.iter().map(|name| self.at(name)).partition(|it| it.names_clients());
         let mut standings = checking.iter().flat_map(|it| &it.providers).map(|(_, provider)| provider.standing(client));
-        let is_checked = ignoring.is_empty() || standings.any(|standing| !matches!(standing, Standing::Unknown));
-        // An anonymous session suits either client, provided that the user can take it over.
-        is_checked && !(is_doubtful && checking.iter().all(|it| it.anonymous == Anonymous::Always))
+        ignoring.is_empty() || standings.any(|standing| !matches!(standing, Standing::Unknown))
+    }
+
+    /// Returns whether those of `listeners` that have users also accept anonymous clients. If none has users, asks
+    /// about all listeners.
+    #[must_use]
+    pub fn mixes_users_with_anonymous(&self, listeners: &[&str]) -> bool {
+        let mut checking: Vec<&Self> =
+            listeners.iter().map(|name| self.at(name)).filter(|it| it.names_clients()).collect();
+        if checking.is_empty() {
+            checking.extend(self.everywhere().filter(|it| it.is_used && it.names_clients()));
+        }
+        checking.iter().all(|it| it.anonymous == Anonymous::Always)
     }
 
     /// Returns the text that stands for a user in the fingerprints of wrong passwords. A password that is wrong for the
