@@ -84,7 +84,12 @@ pub(super) fn import<'a>(
     }
     let ports = |has_users| -> Vec<u16> {
         let all = listeners.iter().zip(&logins);
-        all.filter(|(_, logins)| logins.has_users() == has_users).map(|(listener, _)| listener.port).collect()
+        let is_checked = |listener: &Listener<'_>| {
+            listener.settings.find("psk_hint").and(listener.settings.with("use_identity_as_username", "true")).is_some()
+        };
+        all.filter(|(it, logins)| (logins.has_users() || is_checked(it)) == has_users)
+            .map(|(listener, _)| listener.port)
+            .collect()
     };
     let (checked, open) = (ports(true), ports(false));
     if port.is_none() && !checked.is_empty() && open.iter().all(|port| !checked.contains(port)) {

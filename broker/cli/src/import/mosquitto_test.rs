@@ -28,6 +28,10 @@ fn the_anonymous_ports_are_named_if_they_tell_which_usernames_were_checked() {
     for (listeners, wanted) in [
         (format!("listener 1883\n{open}\nlistener 1884\n{private}\nlistener 1885\n{open}"), Some("1883,1885")),
         (format!("listener 1883\n{private}"), Some("none")),
+        (
+            format!("listener 1883\n{open}\nlistener 1884\n{open}\npsk_hint a\nuse_identity_as_username true"),
+            Some("1883"),
+        ),
         (format!("listener 1883\n{open}"), None),
         (format!("listener 1883 127.0.0.1\n{open}\nlistener 1883 192.0.2.1\n{private}"), None),
     ] {
