@@ -345,7 +345,7 @@ conditions! {
         .remedy("Remove the cause, or correct `streams` in the configuration and restart the node");
     ChangesPending "changes_pending" =>
         row("pending changes", Warning, Clients, "changes of users, tokens or other settings are not committed yet")
-        .remedy("They are committed once there is a quorum. If their node is lost before that, repeat them");
+        .remedy("They are committed once there is a quorum. Repeat them if their node is lost before that, or restarts with a full disk");
     BridgeDown "bridge_down" => row("bridges", Warning, Clients, "a bridge is disconnected or blocked, so messages don't pass")
         .remedy("`hermod bridges` shows the cause");
     BridgeBehind "bridge_behind" => row("bridges", Warning, Clients, "messages have waited in a bridge for over 5 minutes")

@@ -52,7 +52,8 @@ use std::sync::Arc;
 use telemetry::{Caller, Denied, Role, login_of};
 
 const PENDING_NOTICE: &str = "The change is not committed, because too few nodes have confirmed it. It is in force \
-    here, but other nodes may lack it, and it may get lost. Check it when they have returned, and repeat it if necessary.";
+    here, but other nodes may lack it, and it may get lost. If this node's disk is full, a restart undoes it. Check it \
+    when all nodes work again, and repeat it if necessary.";
 
 /// Returns the HTTP routes of all dashboard pages, and of their scripts and styles. Forms send their requests to `api`.
 pub(crate) fn router(management: Arc<Management>, api: Router) -> Router {
