@@ -286,6 +286,7 @@ pub(super) static KINDS: &[Kind] = &[
                 "rewritten-file",
                 "unsubscribe",
                 "overtaken-unsubscribe",
+                "overtaken-subscribe",
                 "replaced-filter",
             ],
         )],

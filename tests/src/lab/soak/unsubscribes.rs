@@ -13,7 +13,7 @@ use serde_json::Value;
 use std::io;
 use std::net::SocketAddr;
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 const CLIENTS: usize = 40;
 /// Number of clients whose UNSUBSCRIBE is overtaken. They must all resume within a short partition.
@@ -102,6 +102,41 @@ pub(super) fn overtake(site: &mut Site<'_>) -> io::Result<()> {
     site.pass(site.tolerable(Duration::from_secs(4)) / 2)?;
     site.launch(node)?;
     check_queues(site, &tenant, true)
+}
+
+/// Cuts the link between a node and the route store's leader for a moment. Meanwhile, clients subscribe at that node,
+/// move to another one, and unsubscribe there, so that their routes arrive last.
+pub(super) fn delay_routes(site: &mut Site<'_>) -> io::Result<()> {
+    // The sessions must have another leader. Some setups never spread them, so this waits only for a while.
+    let (start, leads_both) =
+        (Instant::now(), |site: &Site<'_>, node| ["dist", "inbox"].map(|it| site.cluster.leads(node, it)) == [true; 2]);
+    while start.elapsed() < TIMEOUT && site.working().into_iter().any(|node| leads_both(site, node)) {
+        site.pass(Duration::from_secs(2))?;
+    }
+    let (leaders, others): (Vec<_>, Vec<_>) =
+        site.working().into_iter().partition(|it| site.cluster.leads(*it, "dist"));
+    let (&[leader], &[node, other, ..]) = (&leaders[..], &others[..]) else { return interrupt(site) };
+    let (tenant, [first, second]) = (site.fresh_name(), [node, other].map(|node| site.cluster.mqtt(node)));
+    add_user(site, &tenant)?;
+    let name = tenant.clone();
+    let clients = site.retry(move |_, _| sessions(first, &name, OVERTAKEN))?;
+    site.load.fault();
+    site.cluster.net().cut(&[node], &[leader]);
+    for mut client in clients {
+        drop(client.send(&subscribe_packet(1, "secret")));
+    }
+    let name = tenant.clone();
+    let moved = thread::spawn(move || {
+        let leave = |mut client: Client| client.unsubscribe("secret").and_then(|()| client.disconnect());
+        sessions(second, &name, OVERTAKEN)?.into_iter().try_for_each(leave)
+    });
+    let passed = site.pass(Duration::from_millis(400));
+    site.cluster.net().mend(node, leader);
+    passed?;
+    // A client that could not move keeps its subscription.
+    drop(site.beside_clients(TIMEOUT, move || moved.join())?);
+    site.pass(Duration::from_secs(3))?;
+    check_queues(site, &tenant, false)
 }
 
 /// Lets a client replace its filter again and again by another one that matches the same topic. It doesn't wait for
