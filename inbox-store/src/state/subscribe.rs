@@ -38,7 +38,9 @@ impl State {
         reports_next: bool,
         space: &mut dyn KvSpace,
     ) -> Result<Bytes, KvError> {
-        let Some(inbox) = self.owned(version) else { return Ok(reply::fenced()) };
+        // Earlier releases, which write the plain form of the command, refuse a connection that has ended.
+        let inbox = if reports_next { self.last_owned(version) } else { self.owned(version) };
+        let Some(inbox) = inbox else { return Ok(reply::fenced()) };
         let before = inbox.subscriptions;
         let mut existed = Vec::with_capacity(subscriptions.len());
         for (filter, options) in subscriptions {

@@ -355,16 +355,35 @@ mod tests {
                 device.ask_for("news/#", QoS::AtLeastOnce).await;
             }
             device.ask_to_unsubscribe("news").await;
-            device.send(Packet::PingReq).await;
-            assert_eq!(device.read().await, Some(Packet::PingResp));
-            drop(device);
-            let id = ClientKey { tenant: TenantId::default(), client: ClientId::new("device").unwrap() };
-            until("the session is disconnected", || member.node.inbox.holder(&id).is_none()).await;
+            leave(&cluster, device).await;
             member.to_routes.release().await;
             let _device = cluster.connect(0, persistent(Version::V5, "device")).await;
             assert_eq!(member.node.inbox.stats().subscriptions.all, u64::from(subscribes_first));
             assert_eq!(member.node.dist.route_count(), usize::from(subscribes_first));
         }
+    }
+
+    #[tokio::test]
+    async fn a_subscription_is_renewed_although_its_connection_ends_at_once() {
+        let cluster = Cluster::start(1).await;
+        let (member, mut device) = (&cluster.members[0], cluster.connect(0, persistent(Version::V5, "device")).await);
+        device.subscribe("news", QoS::AtLeastOnce).await;
+        member.to_routes.doom("news", Fate::Unheard);
+        device.ask_to_unsubscribe("news").await;
+        device.ask_for("news", QoS::AtLeastOnce).await;
+        leave(&cluster, device).await;
+        member.to_routes.release().await;
+        let _device = cluster.connect(0, persistent(Version::V5, "device")).await;
+        assert_eq!((member.node.inbox.stats().subscriptions.all, member.node.dist.route_count()), (1, 1));
+    }
+
+    /// Closes the connection of the client `device` once its packets are read, and waits until its session knows.
+    async fn leave(cluster: &Cluster, mut device: Device) {
+        device.send(Packet::PingReq).await;
+        assert_eq!(device.read().await, Some(Packet::PingResp));
+        drop(device);
+        let id = ClientKey { tenant: TenantId::default(), client: ClientId::new("device").unwrap() };
+        until("the session is disconnected", || cluster.members[0].node.inbox.holder(&id).is_none()).await;
     }
 
     #[tokio::test]
