@@ -121,8 +121,8 @@ async fn of_sleeper(
     let route = vec![Route::to_inbox(id.clone(), version.into(), filter.clone(), options.unwrap_or_default())];
     let changed = match options {
         Some(options) => match node.inbox.subscribe(&id, version, vec![(filter, options)]).await {
-            Ok(_) if is_new => node.dist.add(route).await.map_err(NotChanged::failed),
-            Ok(_) => node.dist.renew(route).await.map_err(NotChanged::failed),
+            Ok(_) if is_new => node.dist.add(route.clone()).await.map_err(NotChanged::failed),
+            Ok(_) => node.dist.renew(route.clone()).await.map_err(NotChanged::failed),
             Err(error) => Err(NotChanged::failed(error)),
         },
         None => {
@@ -130,10 +130,16 @@ async fn of_sleeper(
             routes.unsubscribe(&[filter]).await.map(drop).map_err(NotChanged::failed)
         }
     };
-    let detach = Detach { inbox: id, version, expiry_secs: None, will: WillFate::Discard };
+    let detach = Detach { inbox: id.clone(), version, expiry_secs: None, will: WillFate::Discard };
     let (first, tried) = oneshot::channel::<()>();
     // The operator does not wait until the store is available again.
-    base_task::critical("session release").spawn(async move { detach::detach(&node, detach, || drop(first)).await });
+    base_task::critical("session release").spawn(async move {
+        detach::detach(&node, detach, || drop(first)).await;
+        // A client that connects doesn't wait for the operator's route.
+        if options.is_some() {
+            SessionRoutes { node: &node, id: &id, version, lineage: None }.remove_overtaken(route).await;
+        }
+    });
     drop(tried.await);
     changed
 }
@@ -187,6 +193,21 @@ mod tests {
             assert_eq!(change(node, &tenant, client, "a", None).await, Some(Ok(())));
             assert_eq!(node.dist.route_count(), 0, "{client}");
         }
+    }
+
+    #[tokio::test]
+    async fn a_late_route_of_an_operator_does_not_outlast_its_subscription() {
+        let cluster = Cluster::start(1).await;
+        let member = &cluster.members[0];
+        sleeping(&cluster, "meter").await;
+        member.to_routes.doom("door", Fate::Late);
+        let node = Arc::clone(&member.node);
+        let change = tokio::spawn(async move { change(&node, &TenantId::default(), "meter", "door", Some(1)).await });
+        until("the route is on its way", || member.to_routes.has_come()).await;
+        cluster.connect(0, persistent(Version::V5, "meter")).await.unsubscribe("door").await;
+        member.to_routes.release().await;
+        change.await.unwrap();
+        until("the late route is removed", || member.node.dist.route_count() == 0).await;
     }
 
     #[tokio::test]

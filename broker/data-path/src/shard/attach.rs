@@ -432,7 +432,7 @@ impl Shard {
         };
         let unchanged = self.node.inbox.ownership(&id).filter(is_unchanged).map(|before| before.version.incarnation);
         let has_user = !attach.owner.is_empty();
-        let lineage = self.node.inbox.lineage_of(&id);
+        let (lineage, began) = (self.node.inbox.lineage_of(&id), self.node.clock.now());
         let result = self.node.attach_unless_revived(attach).await;
         drop(admission);
         let mut attached = result?;
@@ -444,7 +444,7 @@ impl Shard {
         if let Some(version) = attached.version
             && !attached.subscriptions.is_empty()
             && (attached.may_lack_routes || has_new_rules(version))
-            && let Err(cause) = Box::pin(self.renew_routes(&id, version, lineage, &attached)).await
+            && let Err(cause) = Box::pin(self.renew_routes(&id, version, lineage, &attached, began)).await
         {
             self.give_back(id, Ok(Opened { attached, review: Review::Passed }));
             return Err(AttachError::Inbox(InboxError::Unavailable { cause }));
@@ -501,11 +501,12 @@ impl Shard {
         version: SessionVersion,
         lineage: Option<RangeId>,
         session: &Attached,
+        began: Instant,
     ) -> Result<(), String> {
         let subscriptions = session.subscriptions.iter().cloned();
         let routes =
             subscriptions.map(|(filter, options)| Route::to_inbox(id.clone(), version.into(), filter, options));
-        self.add_routes(id, version, lineage, routes.collect(), false, self.node.clock.now()).await
+        self.add_routes(id, version, lineage, routes.collect(), false, began).await
     }
 
     /// Checks whether a client may connect, and registers its client id for this connection on all nodes.

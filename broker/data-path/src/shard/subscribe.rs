@@ -7,8 +7,8 @@ use super::retained::Cursor;
 use super::streams::Opening;
 use super::subscribe_order::{Change, Stored, SubscribeOrder, Turn};
 use super::takeover::taken_over;
-use crate::delivery::confirmation::FRESH_WAIT;
 use crate::delivery::live::SessionRef;
+use crate::delivery::routes::SessionRoutes;
 use crate::records::counters;
 use crate::tenants::quotas::{Quota, Shortage};
 use crate::tenants::usage::Recount;
@@ -25,15 +25,11 @@ use std::collections::{HashMap, HashSet};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
-use tracing::{debug, warn};
+use tracing::debug;
 
 /// Duration of a SUBSCRIBE above which its client may have unsubscribed on another node meanwhile. That node waits
 /// twice as long for this one before it accepts the client.
 const LATE_ROUTE_AFTER: Duration = Duration::from_millis(25);
-
-/// Number of attempts to remove subscription routes that were committed only after the client had unsubscribed on
-/// another node. Each takes up to [`FRESH_WAIT`].
-const LATE_ROUTE_TRIES: u32 = 8;
 
 /// Reason string for a subscription to a stream that exceeds a limit.
 const TOO_MANY: &str = "the client or its tenant has reached the maximum number of subscriptions";
@@ -458,7 +454,8 @@ impl Shard {
     }
 
     /// Adds the subscription routes that lead from the topic filters of a SUBSCRIBE to a persistent session. `began` is
-    /// the time of the SUBSCRIBE. Unless it `has_new` routes, this also works while the disk is full.
+    /// a time before the session store has confirmed them. Unless it `has_new` routes, this also works while the disk
+    /// is full.
     pub(super) async fn add_routes(
         self: &Rc<Self>,
         id: &ClientKey,
@@ -474,48 +471,11 @@ impl Shard {
         if self.node.clock.now().saturating_duration_since(began) > LATE_ROUTE_AFTER {
             // SUBACK does not wait for this check, which may take long.
             let (shard, id) = (Rc::clone(self), id.clone());
-            super::SHARD.spawn_local(async move { shard.remove_late_routes(&id, version, routes).await });
+            super::SHARD.spawn_local(async move {
+                SessionRoutes { node: &shard.node, id: &id, version, lineage }.remove_overtaken(routes).await
+            });
         }
         added.map_err(|error| error.to_string())
-    }
-
-    /// Removes subscription routes that were committed only after the client had connected to another node and
-    /// unsubscribed there. Routes that the client has added on its newer connection stay.
-    async fn remove_late_routes(&self, id: &ClientKey, version: SessionVersion, mut routes: Vec<Route>) {
-        let node = &self.node;
-        for _ in 0..LATE_ROUTE_TRIES {
-            let known = async {
-                node.confirmation.wait(&*node.clock, node.clock.now()).await;
-                node.learn_owner(id).await;
-            };
-            if tokio::time::timeout(FRESH_WAIT, known).await.is_err() {
-                continue;
-            }
-            if node.inbox.owns(id, version) {
-                return;
-            }
-            let mut gone = Vec::new();
-            for route in routes {
-                if node.inbox.has_subscription(id, version.incarnation, &route.filter).await == Ok(false) {
-                    gone.push(route);
-                }
-            }
-            routes = gone;
-            if routes.is_empty() {
-                return;
-            }
-            match node.dist.remove(routes.clone()).await {
-                Ok(()) => return,
-                Err(error) => {
-                    debug!(client = %id.client, %error, "outdated subscription routes to this client could not be removed; trying again");
-                }
-            }
-        }
-        warn!(
-            client = %id.client, routes = routes.len(),
-            "subscription routes to this client may be outdated, and could not be checked or removed: the client may get \
-             messages that it has unsubscribed from, until it sends UNSUBSCRIBE again"
-        );
     }
 
     /// Finishes a packet's changes of a persistent session, of which `made` were successful. Takes the others back in

@@ -4,11 +4,17 @@
 //! the subscription, removes the route, and only then the subscription. A later connection that finds the mark sets the
 //! route again. Its route outranks the removal, however late that arrives (P1, P4).
 
+use crate::delivery::confirmation::FRESH_WAIT;
 use crate::delivery::node::Node;
 use base_kv_api::RangeId;
 use base_types::{ClientKey, SubscriptionFilter, SubscriptionOptions};
 use dist_worker::api::Route;
 use inbox_api::{InboxError, SessionVersion};
+use tracing::{debug, warn};
+
+/// Number of attempts to remove subscription routes that were committed only after the client had unsubscribed on
+/// another node. Each takes up to [`FRESH_WAIT`].
+const LATE_ROUTE_TRIES: u32 = 8;
 
 /// Routes to a persistent session, as one of its connections changes them.
 pub struct SessionRoutes<'a> {
@@ -60,6 +66,45 @@ impl SessionRoutes<'_> {
             self.remove(filters).await.map(|()| existed)
         };
         remove_all.await.map_err(|cause| NotRemoved { cause, may_lack_routes: is_marked })
+    }
+
+    /// Removes subscription routes that were committed only after the client had connected to another node and
+    /// unsubscribed there. Routes that the client has added on its newer connection stay.
+    pub async fn remove_overtaken(&self, mut routes: Vec<Route>) {
+        let Self { node, id, version, .. } = *self;
+        for _ in 0..LATE_ROUTE_TRIES {
+            let known = async {
+                node.confirmation.wait(&*node.clock, node.clock.now()).await;
+                node.learn_owner(id).await;
+            };
+            if tokio::time::timeout(FRESH_WAIT, known).await.is_err() {
+                continue;
+            }
+            if node.inbox.owns(id, version) {
+                return;
+            }
+            let mut gone = Vec::new();
+            for route in routes {
+                if node.inbox.has_subscription(id, version.incarnation, &route.filter).await == Ok(false) {
+                    gone.push(route);
+                }
+            }
+            routes = gone;
+            if routes.is_empty() {
+                return;
+            }
+            match node.dist.remove(routes.clone()).await {
+                Ok(()) => return,
+                Err(error) => {
+                    debug!(client = %id.client, %error, "outdated subscription routes to this client could not be removed; trying again");
+                }
+            }
+        }
+        warn!(
+            client = %id.client, routes = routes.len(),
+            "subscription routes to this client may be outdated, and could not be checked or removed: the client may get \
+             messages that it has unsubscribed from, until it sends UNSUBSCRIBE again"
+        );
     }
 
     async fn remove(&self, filters: &[SubscriptionFilter]) -> Result<(), InboxError> {
