@@ -155,6 +155,8 @@ impl Conn {
                 self.subscriptions.pending > 0
                     && (first & RETAIN != 0 || self.session.has_inbox() || self.keeps_topic_order())
             }
+            // It could replace a stream reader that is still opening, whose SUBACK would then have no outcome.
+            Some(0x80..0x90) if self.subscriptions.pending > 0 && self.reads_streams() => true,
             Some(0x80..0x90 | 0xa0..0xb0) => {
                 published || self.session.delays_publishes() || self.publishing().is_some_and(Publishing::is_busy)
             }

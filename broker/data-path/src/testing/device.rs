@@ -45,6 +45,11 @@ pub struct Device {
     pub session_present: bool,
 }
 
+fn subscribe(filters: Vec<SubscribeFilter>) -> Packet {
+    let (packet_id, (subscription_identifier, user_properties)) = (PacketId::MIN, Default::default());
+    Packet::Subscribe(Subscribe { packet_id, subscription_identifier, user_properties, filters })
+}
+
 fn plain_filter(filter: &'static str, qos: QoS) -> SubscribeFilter {
     let retain_handling = RetainHandling::Send;
     SubscribeFilter { filter: filter.into(), qos, no_local: false, retain_as_published: false, retain_handling }
@@ -164,9 +169,13 @@ impl Device {
         self.send_filters(filters.into_iter().map(|filter| plain_filter(filter, qos)).collect()).await;
     }
 
+    /// Sends the same SUBSCRIBE twice in one write.
+    pub async fn ask_twice_for(&mut self, filter: &'static str, qos: QoS) {
+        self.send_together([(); 2].map(|()| subscribe(vec![plain_filter(filter, qos)]))).await;
+    }
+
     async fn send_filters(&mut self, filters: Vec<SubscribeFilter>) {
-        let (packet_id, (subscription_identifier, user_properties)) = (PacketId::MIN, Default::default());
-        self.send(Packet::Subscribe(Subscribe { packet_id, subscription_identifier, user_properties, filters })).await;
+        self.send(subscribe(filters)).await;
     }
 
     /// Sends an UNSUBSCRIBE without waiting for the UNSUBACK.

@@ -86,6 +86,19 @@ async fn a_range_that_lacks_a_stream_refuses_its_messages_and_stores_their_repet
     }
 }
 
+#[tokio::test]
+async fn a_repeated_subscribe_grants_no_stream_that_does_not_exist() {
+    let cluster = Cluster::start(1).await;
+    for connect in [clean(Version::V5, "clean"), persistent(Version::V5, "persistent")] {
+        let mut worker = cluster.connect(0, connect).await;
+        worker.ask_twice_for("$share/stream:missing:g/#", QoS::AtLeastOnce).await;
+        for _ in 0..2 {
+            let ack = worker.answer().await;
+            assert!(matches!(&ack, Some(Packet::SubAck(ack)) if ack.reason_codes[0].is_error()), "{ack:?}");
+        }
+    }
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_reader_without_a_group_keeps_its_position_when_it_subscribes_again() {
     let (cluster, filter) = (Cluster::start(1).await, "$share/stream:t@now/#");
