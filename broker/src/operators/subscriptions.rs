@@ -51,6 +51,9 @@ pub(super) async fn change(
         return Some(changed.unwrap_or_else(|error| Err(NotChanged::failed(error))));
     };
     Some(match node.change_subscription(session, filter, options).await {
+        Some(Err(_)) if options.is_none() => Err(NotChanged::failed(
+            "a store is unavailable, so the subscription may be left without its messages: repeat the request",
+        )),
         Some(changed) => changed.map_err(|reason| refused(reason, node.subscribe_denied)),
         None => Err(NotChanged::failed("the client is just connecting or disconnecting: try again")),
     })
