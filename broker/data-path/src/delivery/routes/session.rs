@@ -80,24 +80,27 @@ impl SessionRoutes<'_> {
             if tokio::time::timeout(FRESH_WAIT, known).await.is_err() {
                 continue;
             }
-            if node.inbox.owns(id, version) {
+            // Even an ended connection may still subscribe again, and this check must not remove that route.
+            if node.inbox.ownership(id).is_some_and(|latest| latest.version == version) {
                 return;
             }
-            let mut gone = Vec::new();
+            let (mut gone, mut unchecked) = (Vec::new(), Vec::new());
             for route in routes {
-                if node.inbox.has_subscription(id, version.incarnation, &route.filter).await == Ok(false) {
-                    gone.push(route);
+                match node.inbox.has_subscription(id, version.incarnation, &route.filter).await {
+                    Ok(true) => {}
+                    Ok(false) => gone.push(route),
+                    Err(_) => unchecked.push(route),
                 }
             }
-            routes = gone;
+            routes = unchecked;
+            if !gone.is_empty()
+                && let Err(error) = node.dist.remove(gone.clone()).await
+            {
+                debug!(client = %id.client, %error, "outdated subscription routes to this client could not be removed; trying again");
+                routes.append(&mut gone);
+            }
             if routes.is_empty() {
                 return;
-            }
-            match node.dist.remove(routes.clone()).await {
-                Ok(()) => return,
-                Err(error) => {
-                    debug!(client = %id.client, %error, "outdated subscription routes to this client could not be removed; trying again");
-                }
             }
         }
         warn!(
