@@ -142,9 +142,9 @@ impl Input {
 impl Conn {
     /// Returns whether the packet that starts with `first` must wait until earlier packets have taken effect. SUBSCRIBE
     /// and UNSUBSCRIBE wait for the messages that were published before them. PUBLISH waits for an earlier SUBSCRIBE if
-    /// the message may pass through a store, or if the client has a persistent session. DISCONNECT waits until
-    /// earlier messages are routed. Each packet waits while a service decides about an earlier one. `published` is true
-    /// if earlier messages of the same read are not routed yet.
+    /// the message may pass through a store, if the client has a persistent session, or if it joins a group or reads a
+    /// stream. DISCONNECT waits until earlier messages are routed. Each packet waits while a service decides about an
+    /// earlier one. `published` is true if earlier messages of the same read are not routed yet.
     fn must_wait(&self, first: Option<&u8>, published: bool) -> bool {
         const RETAIN: u8 = 1;
         if self.is_paused_by_service() {
@@ -153,7 +153,10 @@ impl Conn {
         match first {
             Some(first @ 0x30..0x40) => {
                 self.subscriptions.pending > 0
-                    && (first & RETAIN != 0 || self.session.has_inbox() || self.keeps_topic_order())
+                    && (first & RETAIN != 0
+                        || self.session.has_inbox()
+                        || self.subscriptions.awaits_route
+                        || self.keeps_topic_order())
             }
             // It could replace a stream reader that is still opening, whose SUBACK would then have no outcome.
             Some(0x80..0x90) if self.subscriptions.pending > 0 && self.reads_streams() => true,

@@ -46,6 +46,8 @@ pub(super) struct Subscriptions {
     /// Number of SUBSCRIBEs and UNSUBSCRIBEs that have not taken effect yet.
     pub(super) pending: usize,
     pub(super) order: SubscribeOrder,
+    /// Whether a pending SUBSCRIBE may have a filter that the client's own messages don't reach yet.
+    pub(super) awaits_route: bool,
 }
 
 impl Subscriptions {
@@ -54,6 +56,7 @@ impl Subscriptions {
         self.pending -= 1;
         if self.pending == 0 {
             self.order.clear();
+            self.awaits_route = false;
         }
     }
 }
@@ -76,6 +79,11 @@ impl Conn {
     pub(super) fn subscribes_live(&self) -> bool {
         self.is_open() && !self.session.has_inbox() && !self.subscriptions.filters.is_empty()
     }
+}
+
+/// Returns whether a node finds its clean sessions with this subscription at once, without a commit.
+fn is_matched_locally(filter: &SubscriptionFilter) -> bool {
+    matches!(filter, SubscriptionFilter::Normal(_)) && filter.stream().is_none()
 }
 
 /// SUBSCRIBE that has not taken effect yet.
@@ -136,6 +144,7 @@ impl Shard {
         for (_, entry) in &granted {
             conn.remember_options(&entry.filter, entry.options);
         }
+        conn.subscriptions.awaits_route |= granted.iter().any(|(_, entry)| !is_matched_locally(&entry.filter));
         let mut request = Request { me: conn.me, op, turn, granted, outcomes, why };
         if conn.session.has_inbox()
             && let Some(inbox) = conn.inbox()
@@ -589,6 +598,20 @@ mod tests {
         assert_eq!(failed, [false, true]);
         client.publish(publish("old", "x", QoS::AtLeastOnce, 9)).await;
         assert_eq!(client.payload().await, "x");
+    }
+
+    #[tokio::test]
+    async fn a_message_waits_for_the_shared_subscription_that_its_client_has_sent_before() {
+        let cluster = Cluster::start(1).await;
+        let (routes, mut client) = (&cluster.members[0].to_routes, cluster.connect(0, clean(Version::V5, "c")).await);
+        routes.doom("jobs", Fate::Late);
+        client.ask_for("$share/group/jobs", QoS::AtMostOnce).await;
+        client.send_together([Packet::PingReq, Packet::Publish(publish("jobs", "own", QoS::AtMostOnce, 0))]).await;
+        assert_eq!(client.read().await, Some(Packet::PingResp));
+        routes.release().await;
+        assert!(matches!(client.answer().await, Some(Packet::SubAck(_))));
+        client.publish(publish("jobs", "later", QoS::AtLeastOnce, 1)).await;
+        assert_eq!(client.payload().await, "own");
     }
 
     #[tokio::test]
