@@ -12,7 +12,7 @@ use crate::records::refusals::Reason;
 use base_kv_api::RangeId;
 use base_types::{ClientKey, QoS, SubscriptionFilter, SubscriptionOptions, TopicName};
 use futures_util::{StreamExt, stream};
-use inbox_api::{Attached, Commit, Entry, Giver, InboxError, PACKET_IDS, SessionVersion, WillFate};
+use inbox_api::{Attached, Commit, Entry, Giver, GroupId, InboxError, PACKET_IDS, SessionVersion, WillFate};
 use mqtt_auth::{Action, Answers, Principal, Ruling};
 use mqtt_codec::ReasonCode;
 use mqtt_session::{Event, SubscribeEntry};
@@ -418,8 +418,9 @@ impl Withdrawal<'_> {
             let mut entries = node.inbox.fetch(id, *version, from, PAGE, PAGE_BYTES).await?;
             let Some(last) = entries.last() else { return Ok(from) };
             from = last.seq + 1;
-            entries
-                .retain(|entry| any_matches(denied, &entry.message.topic) && !any_matches(kept, &entry.message.topic));
+            entries.retain(|entry| {
+                any_matches(denied, &entry.message.topic) && !kept.iter().any(|it| may_have_queued(it, entry))
+            });
             let (passings, lost): (Vec<_>, Vec<u64>) =
                 entries.iter().map(|entry| member.pass_on(node, entry, sent_upto(entry))).unzip();
             let settled = Passing::settle_all(node, passings).await;
@@ -440,6 +441,16 @@ impl Withdrawal<'_> {
 
 fn any_matches(filters: &[SubscriptionFilter], topic: &TopicName) -> bool {
     filters.iter().filter(|filter| filter.stream().is_none()).any(|filter| filter.topic_filter().matches(topic))
+}
+
+/// Returns whether a subscription can be the reason for a queued message. A shared one must have chosen the session.
+fn may_have_queued(filter: &SubscriptionFilter, entry: &Entry) -> bool {
+    match filter {
+        SubscriptionFilter::Shared(shared) if entry.groups.is_recorded() => {
+            entry.groups.ids().contains(&GroupId::of(shared))
+        }
+        _ => any_matches(std::slice::from_ref(filter), &entry.message.topic),
+    }
 }
 
 #[cfg(test)]
@@ -572,6 +583,19 @@ mod tests {
         assert_eq!((node.inbox.stats().subscriptions.all, node.dist.route_count()), (1, 1));
         assert_eq!(node.metrics.node().dropped.get(counters::NOT_AUTHORIZED), 1);
         assert_eq!(cluster.connect(0, persistent(Version::V5, "device")).await.payload().await, "open");
+    }
+
+    #[tokio::test]
+    async fn a_shared_subscription_keeps_only_its_own_messages_if_an_overlapping_one_is_withdrawn() {
+        let (cluster, policy) = start().await;
+        subscribe_and_leave(&cluster, "device", &["secret", "$share/group/#"]).await;
+        subscribe_and_leave(&cluster, "other", &["$share/group/#"]).await;
+        publish_all(&cluster, &["secret", "secret"]).await;
+        let queued = || cluster.members[0].node.inbox.view(&key("device"), 0, 0).unwrap().unwrap().summary.messages;
+        assert_eq!(queued(), 2);
+        policy.denies.store(true, Ordering::Relaxed);
+        cluster.connect(0, persistent(Version::V5, "device")).await.closed().await;
+        assert_eq!(queued(), 1);
     }
 
     #[tokio::test]
