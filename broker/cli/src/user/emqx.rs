@@ -12,6 +12,11 @@ use std::str::FromStr;
 
 /// Command that prints the users of EMQX.
 pub(super) const EXPORT: &str = "emqx eval 'ets:tab2list(emqx_authn_mnesia)' > users.txt";
+/// Command that prints only the users that all MQTT listeners share.
+const EXPORT_GROUP: &str =
+    r#"emqx eval "ets:match_object(emqx_authn_mnesia, {'_', {'mqtt:global', '_'}, '_', '_', '_'})""#;
+/// First parts of the groups of MQTT users: those of all listeners, and those of one listener, such as `tcp:default`.
+const MQTT_GROUPS: [&str; 6] = ["mqtt", "tcp", "ssl", "ws", "wss", "quic"];
 /// Number of lines, such as a title, that may stand above the users.
 const TITLE_LINES_MAX: usize = 20;
 
@@ -157,8 +162,13 @@ fn from_table(text: &str, above: usize, add: Add<'_>) -> Result<(), String> {
         if first != group {
             return Err(format!(
                 "this user belongs to {group:?}, and the first one to {first:?}. Hermod would accept both at every \
-                 listener, so print one group: emqx eval \"ets:match_object(emqx_authn_mnesia, \
-                 {{'_', {{'mqtt:global', '_'}}, '_', '_', '_'}})\""
+                 listener, so print one group: {EXPORT_GROUP}"
+            ));
+        }
+        if !group.split_once(':').is_some_and(|(protocol, _)| MQTT_GROUPS.contains(&protocol)) {
+            return Err(format!(
+                "this user belongs to the gateway {group:?}, and could not log in with MQTT. Print the users of MQTT: \
+                 {EXPORT_GROUP}"
             ));
         }
         let fields =
@@ -312,6 +322,8 @@ mod tests {
         assert_eq!(names(&table), Ok(vec![("ann".to_owned(), true), ("Я".to_owned(), false)]));
         let mixed = format!("[{ann},\n {}]\n", user("'stomp:global'", "<<\"bob\">>", false));
         assert!(names(&mixed).unwrap_err().starts_with("line 4: this user belongs to \"stomp:global\""));
+        assert!(names(&table.replace("mqtt:", "stomp:")).unwrap_err().contains("belongs to the gateway"));
+        assert_eq!(names(&table.replace("mqtt:global", "tcp:default")), names(&table));
         assert_eq!(names(&format!("WARNING: Using libs from '/opt'\n{table}")), names(&table));
         assert!(names(&table[..table.len() - 2]).is_err(), "a truncated table is refused");
     }
