@@ -19,6 +19,7 @@ use crate::{CliError, ConfigSource, output};
 use clap::Args;
 use management::words::count;
 use mosquitto::{Machine, convert, fate};
+use mqtt_auth::ClusterRules;
 use mqtt_bridge::BridgeFile;
 use node_config::Loaded;
 use sessions::AnonymousPorts;
@@ -154,6 +155,7 @@ fn import_acl(source: &Path, text: &str, target: &Path) -> Result<(), CliError> 
             errors.join("\n  ")
         ))
     })?;
+    let advice = how_to_apply(&translation.yaml, target);
     write_all(&[NewFile { path: target.to_owned(), content: translation.yaml, mode: 0o666 }])?;
     if !translation.is_complete {
         output::warn(
@@ -176,8 +178,16 @@ fn import_acl(source: &Path, text: &str, target: &Path) -> Result<(), CliError> 
              `auth.userIsClientId: true`, or any user can get the rights of another one's client ID",
         );
     }
-    let (rules, word) = (count(translation.rules as u64, "rule"), management::words::shell(&target.to_string_lossy()));
-    output::line(format_args!("translated {rules} into {}; apply them with `hermod acl set {word}`", target.display()))
+    let rules = count(translation.rules as u64, "rule");
+    output::line(format_args!("translated {rules} into {}; {advice}", target.display()))
+}
+
+/// Says how to put the rules in a file into effect.
+fn how_to_apply(rules: &str, file: &Path) -> String {
+    if rules.len() > ClusterRules::BYTES_MAX {
+        return "they are too large for `hermod acl set`, so make this file the `aclFile` of every node".to_owned();
+    }
+    format!("apply them with `hermod acl set {}`", management::words::shell(&file.to_string_lossy()))
 }
 
 /// Returns remarks for the new file that say what has become of each setting.
@@ -313,6 +323,13 @@ mod tests {
     fn rules_exist(loaded: &Loaded) -> Result<(), CliError> {
         let missing = loaded.config.auth.acl_file.as_ref().filter(|file| !file.exists());
         missing.map_or(Ok(()), |file| Err(CliError::File(file.display().to_string())))
+    }
+
+    #[test]
+    fn only_rules_that_the_cluster_can_store_are_meant_for_acl_set() {
+        let advice = |bytes| how_to_apply(&"#".repeat(bytes), Path::new("acl.yml"));
+        assert_eq!(advice(ClusterRules::BYTES_MAX), "apply them with `hermod acl set acl.yml`");
+        assert!(advice(ClusterRules::BYTES_MAX + 1).contains("`aclFile`"));
     }
 
     #[test]

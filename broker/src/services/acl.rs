@@ -12,9 +12,6 @@ use serde_json::json;
 use std::sync::Arc;
 use tracing::warn;
 
-/// Maximum size of the rules. They are one Raft command, and several versions must fit into the pending queue.
-const BYTES_MAX: usize = 64 << 10;
-
 fn key() -> Key {
     Key::new(Table::Acl, &TenantId::default(), "")
 }
@@ -56,8 +53,8 @@ pub(crate) fn show(view: &View) -> Result<ClusterAcl, AskError> {
 
 /// Returns the value of the row for a text, if it has valid rules.
 fn encode(text: &str) -> Result<String, AskError> {
-    if text.len() > BYTES_MAX {
-        let (bytes, max) = (text.len(), BYTES_MAX >> 10);
+    if text.len() > ClusterRules::BYTES_MAX {
+        let (bytes, max) = (text.len(), ClusterRules::BYTES_MAX >> 10);
         return Err(AskError::TooLarge(format!("the rules have {bytes} bytes, but the limit is {max} KiB")));
     }
     ClusterRules::parse(text).map_err(|error| refused(format!("the rules are invalid: {error}")))?;
@@ -90,8 +87,8 @@ mod tests {
     fn only_valid_rules_within_the_limit_are_stored_and_read() {
         let rules = "rules: [{allow: all, topics: a}]\n#";
         let padded = |bytes: usize| format!("{rules}{}", "x".repeat(bytes - rules.len()));
-        assert!(parse(&encode(&padded(BYTES_MAX)).unwrap()).is_ok());
-        assert!(matches!(encode(&padded(BYTES_MAX + 1)), Err(AskError::TooLarge(_))));
+        assert!(parse(&encode(&padded(ClusterRules::BYTES_MAX)).unwrap()).is_ok());
+        assert!(matches!(encode(&padded(ClusterRules::BYTES_MAX + 1)), Err(AskError::TooLarge(_))));
         let error = encode("rules: [{allow: fly, topics: a}, {deny: all}]").unwrap_err().to_string();
         assert!(error.contains("rule 1: ") && error.contains("rule 2: "), "{error}");
         assert!(["7", "\"\"", "\"topic a#\""].iter().all(|value| parse(value).is_err()));

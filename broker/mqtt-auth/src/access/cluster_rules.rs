@@ -20,6 +20,9 @@ pub enum ClusterRules {
 }
 
 impl ClusterRules {
+    /// Maximum size of the rules. They are one Raft command, and several versions must fit into the pending queue.
+    pub const BYTES_MAX: usize = 64 << 10;
+
     /// Parses rules in one of the formats of [`Rules::parse`].
     ///
     /// # Errors
