@@ -2,14 +2,18 @@
 
 use crate::api::Route;
 use crate::schema;
+use crate::tombstones::Revision;
 use base_types::wire::{Reader, WireError, put_prefixed};
 use bytes::Bytes;
 
 /// Raft command that adds or removes subscription routes. Layout: one byte of format version, one byte for the
-/// operation, then the stored key and value of each route, each after its length.
+/// operation, then the stored key and value of each route, each after its length. The byte [`SINCE`] and a
+/// revision (8 bytes) may precede the operation.
 #[derive(Debug)]
 pub(crate) struct Command {
     pub(crate) op: Op,
+    /// Revision at which the change began. Only such a command respects and leaves [tombstones](crate::tombstones).
+    pub(crate) since: Option<Revision>,
     pub(crate) entries: Vec<Entry>,
 }
 
@@ -40,14 +44,18 @@ pub(crate) const FORMAT: u8 = 1;
 /// Bytes that take the place of an [`Op`] in a [`Request`](crate::claims::Request).
 pub(crate) const CLAIM: u8 = 4;
 pub(crate) const GUARDED: u8 = 5;
+const SINCE: u8 = 7;
 /// Size in bytes at which a route command is complete and the next one begins.
 const SIZE_SOFT_MAX: usize = 64 << 10;
 
 impl Command {
     /// Encodes routes into as few commands as possible, of little more than 64 KiB each.
-    pub(crate) fn encode(op: Op, routes: &[Route]) -> Vec<Bytes> {
+    pub(crate) fn encode(op: Op, since: Option<Revision>, routes: &[Route]) -> Vec<Bytes> {
         let mut commands = Vec::new();
-        let empty = || vec![FORMAT, op as u8];
+        let empty = || match since {
+            Some(since) => [&[FORMAT, SINCE][..], &since.0.to_be_bytes(), &[op as u8]].concat(),
+            None => vec![FORMAT, op as u8],
+        };
         let mut command = empty();
         let (mut key, mut value) = (Vec::new(), Vec::new());
         for route in routes {
@@ -73,7 +81,11 @@ impl Command {
             FORMAT => {}
             other => return Err(WireError::UnknownFormat(other)),
         }
-        let op = match r.u8()? {
+        let (since, op) = match r.u8()? {
+            SINCE => (Some(Revision(r.u64()?)), r.u8()?),
+            op => (None, op),
+        };
+        let op = match op {
             1 => Op::Add,
             2 => Op::Remove,
             3 => Op::Forget,
@@ -89,7 +101,7 @@ impl Command {
             }
             entries.push(Entry { key, value, route });
         }
-        Ok(Self { op, entries })
+        Ok(Self { op, since, entries })
     }
 }
 
@@ -102,6 +114,8 @@ pub(crate) enum Reply {
     NotUnderstood = 1,
     /// The node uses a recovered session range that its earlier Raft group has claimed back. Nothing was changed.
     Displaced = 2,
+    /// The change began before a removal whose tombstones have expired. Nothing was changed.
+    TooOld = 3,
 }
 
 impl From<Reply> for Bytes {
@@ -110,6 +124,7 @@ impl From<Reply> for Bytes {
             Reply::Done => &[Reply::Done as u8],
             Reply::NotUnderstood => &[Reply::NotUnderstood as u8],
             Reply::Displaced => &[Reply::Displaced as u8],
+            Reply::TooOld => &[Reply::TooOld as u8],
         })
     }
 }
@@ -122,11 +137,11 @@ mod tests {
 
     proptest! {
         #[test]
-        fn commands_carry_all_routes_in_order(all in prop::collection::vec(routes(), 0..30)) {
-            let mut carried = Vec::new();
-            for bytes in Command::encode(Op::Remove, &all) {
+        fn commands_carry_all_routes_in_order(all in prop::collection::vec(routes(), 0..30), since: Option<u64>) {
+            let (mut carried, since) = (Vec::new(), since.map(Revision));
+            for bytes in Command::encode(Op::Remove, since, &all) {
                 let command = Command::decode(&bytes).unwrap();
-                prop_assert_eq!(command.op, Op::Remove);
+                prop_assert_eq!((command.op, command.since), (Op::Remove, since));
                 carried.extend(command.entries.into_iter().map(|entry| entry.route));
             }
             prop_assert_eq!(carried, all);
@@ -136,7 +151,7 @@ mod tests {
     #[test]
     fn many_routes_are_cut_into_small_commands() {
         let route = crate::testing::inbox_route("t", &"l".repeat(1000), "c", 1);
-        let commands = Command::encode(Op::Add, &vec![route; 1000]);
+        let commands = Command::encode(Op::Add, None, &vec![route; 1000]);
         assert!(commands.len() > 10);
         assert!(commands.iter().all(|bytes| bytes.len() < SIZE_SOFT_MAX + 2000));
     }

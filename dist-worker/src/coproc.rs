@@ -2,9 +2,10 @@
 
 use crate::api::{Receiver, Route};
 use crate::claims::{self, Claims, Request};
-use crate::command::{Command, Op, Reply};
+use crate::command::{Command, Entry, Op, Reply};
 use crate::index::{Change, RouteIndex, State};
 use crate::schema::{self, KeyKind};
+use crate::tombstones::{self, Removals, Tombstone};
 use base_kv_api::{ApplyCx, Coproc, KvError, KvRead, KvSpace, Visit};
 use base_types::wire::WireError;
 use base_types::{NodeRun, SubscriptionOptions};
@@ -30,6 +31,7 @@ pub struct DistCoproc {
     claims: Claims,
     /// Whether `claims` changed since it was last published to the index.
     claims_changed: bool,
+    removals: Removals,
 }
 
 impl DistCoproc {
@@ -46,13 +48,14 @@ impl DistCoproc {
             changes: Vec::new(),
             claims: Claims::new(),
             claims_changed: false,
+            removals: Removals::default(),
         };
         (coproc, index)
     }
 }
 
 impl Coproc for DistCoproc {
-    fn mutate(&mut self, _: &ApplyCx, command: &Bytes, space: &mut dyn KvSpace) -> Result<Bytes, KvError> {
+    fn mutate(&mut self, cx: &ApplyCx, command: &Bytes, space: &mut dyn KvSpace) -> Result<Bytes, KvError> {
         let (groups, command) = match Request::decode(command) {
             Ok(Request::Change(groups, command)) => (groups, command),
             Ok(Request::Claim(group)) => {
@@ -64,56 +67,35 @@ impl Coproc for DistCoproc {
         if let Some(refusal) = claims::refusal(&self.claims, &groups) {
             return Ok(refusal.into());
         }
-        let Ok(Command { op, entries }) = Command::decode(&command) else { return Ok(Reply::NotUnderstood.into()) };
+        let Ok(Command { op, since, entries }) = Command::decode(&command) else {
+            return Ok(Reply::NotUnderstood.into());
+        };
+        if since.is_some_and(|since| since < self.removals.expired) {
+            return Ok(Reply::TooOld.into());
+        }
         for group in groups {
             if !self.claims.contains_key(&group.id) {
                 self.claims_changed |= claims::store(&mut self.claims, group, space);
             }
         }
+        let mut removed = Vec::new();
         for entry in entries {
-            let stored = match space.get(&entry.key)? {
-                Some(value) => Some((decode(entry.key.clone(), value.clone())?, value)),
-                None => None,
-            };
-            // The stored route stays if it was set after the session was created anew, or by a newer connection, in
-            // whatever order their commands are applied.
-            if let Some((stored, _)) = &stored
-                && stored.outranks(&entry.route)
-            {
-                continue;
-            }
-            match (op, stored) {
-                (Op::Add, Some((_, value))) if value == entry.value => {}
-                (Op::Add, Some((stored, _))) => {
-                    space.put(&entry.key, &entry.value);
-                    // A client that reconnects subscribes again to the filters that it had. Then only the owner of the
-                    // route changes.
-                    let (old, new) = (seen(&stored), seen(&entry.route));
-                    if old.is_none() || old != new {
-                        self.changes.push(Change::Add(entry.route));
-                    } else {
-                        self.changes.push(Change::Renew(entry.route));
-                    }
-                    if old.map(|(incarnation, _)| incarnation) != new.map(|(incarnation, _)| incarnation) {
-                        self.changes.push(Change::Remove(stored));
-                    }
+            // An addition can conflict only with a removal that came after it began.
+            if let Some(since) = since.filter(|since| op != Op::Add || *since < self.removals.latest) {
+                let (key, rank) = (tombstones::Key::of_route(&entry.key), entry.route.rank());
+                let tombstone = Tombstone::find(&key, space)?;
+                if tombstone.is_some_and(|it| it.revision > since && it.rank >= rank) {
+                    continue;
                 }
-                (Op::Add, None) => {
-                    space.put(&entry.key, &entry.value);
-                    self.count += 1;
-                    self.count_in(&entry.route);
-                    self.changes.push(Change::Add(entry.route));
-                }
-                (Op::Sweep, Some((stored, _))) if session(&stored) != session(&entry.route) => {}
-                (Op::Remove | Op::Forget | Op::Sweep, None) => {}
-                (Op::Remove | Op::Forget | Op::Sweep, Some((stored, _))) => {
-                    space.delete(&entry.key);
-                    self.count -= 1;
-                    self.count_out(&entry.route);
-                    self.lost |= op == Op::Forget && entry.route.receiver == Receiver::Node(self.index.own());
-                    self.changes.push(Change::Remove(stored));
+                // An older connection must neither lower the rank of a tombstone nor make it look recent.
+                if op != Op::Add && tombstone.is_none_or(|it| it.rank <= rank) {
+                    removed.push((key, rank));
                 }
             }
+            self.change(op, entry, space)?;
+        }
+        if !removed.is_empty() {
+            self.removals.record(cx.stamped, &removed, space)?;
         }
         Ok(Reply::Done.into())
     }
@@ -125,6 +107,7 @@ impl Coproc for DistCoproc {
         }
         let runs = std::mem::take(&mut self.runs_changed).then_some(&self.runs);
         self.index.publish(self.changes.drain(..), self.count, runs);
+        self.index.set_revision(self.removals.latest);
         if std::mem::take(&mut self.lost) {
             self.index.tell_lost();
         }
@@ -133,6 +116,8 @@ impl Coproc for DistCoproc {
     fn reset(&mut self, keys: &dyn KvRead) -> Result<(), KvError> {
         self.claims = claims::load(keys)?;
         self.index.set_claims(&self.claims);
+        self.removals = Removals::load(keys)?;
+        self.index.set_revision(self.removals.latest);
         let mut state = State::default();
         let mut failed = None;
         self.changes.clear();
@@ -189,6 +174,54 @@ impl Coproc for DistCoproc {
 }
 
 impl DistCoproc {
+    /// Adds or removes one route.
+    fn change(&mut self, op: Op, entry: Entry, space: &mut dyn KvSpace) -> Result<(), KvError> {
+        let stored = match space.get(&entry.key)? {
+            Some(value) => Some((decode(entry.key.clone(), value.clone())?, value)),
+            None => None,
+        };
+        // The stored route stays if it was set after the session was created anew, or by a newer connection, in
+        // whatever order their commands are applied.
+        if let Some((stored, _)) = &stored
+            && stored.outranks(&entry.route)
+        {
+            return Ok(());
+        }
+        match (op, stored) {
+            (Op::Add, Some((_, value))) if value == entry.value => {}
+            (Op::Add, Some((stored, _))) => {
+                space.put(&entry.key, &entry.value);
+                // A client that reconnects subscribes again to the filters that it had. Then only the owner of the
+                // route changes.
+                let (old, new) = (seen(&stored), seen(&entry.route));
+                if old.is_none() || old != new {
+                    self.changes.push(Change::Add(entry.route));
+                } else {
+                    self.changes.push(Change::Renew(entry.route));
+                }
+                if old.map(|(incarnation, _)| incarnation) != new.map(|(incarnation, _)| incarnation) {
+                    self.changes.push(Change::Remove(stored));
+                }
+            }
+            (Op::Add, None) => {
+                space.put(&entry.key, &entry.value);
+                self.count += 1;
+                self.count_in(&entry.route);
+                self.changes.push(Change::Add(entry.route));
+            }
+            (Op::Sweep, Some((stored, _))) if session(&stored) != session(&entry.route) => {}
+            (Op::Remove | Op::Forget | Op::Sweep, None) => {}
+            (Op::Remove | Op::Forget | Op::Sweep, Some((stored, _))) => {
+                space.delete(&entry.key);
+                self.count -= 1;
+                self.count_out(&entry.route);
+                self.lost |= op == Op::Forget && entry.route.receiver == Receiver::Node(self.index.own());
+                self.changes.push(Change::Remove(stored));
+            }
+        }
+        Ok(())
+    }
+
     fn count_in(&mut self, route: &Route) {
         if let Receiver::Node(run) = route.receiver {
             self.runs_changed = true;

@@ -2,6 +2,7 @@
 //! commands that arrive late.
 
 use super::*;
+use crate::Revision;
 use crate::testing::{Model, OWN, command_as_before, inbox_route, owned, routes, run};
 use base_kv_api::RangeId;
 use base_kv_api::testing::CoprocHarness;
@@ -13,7 +14,7 @@ fn harness() -> CoprocHarness<DistCoproc> {
 }
 
 fn apply(replica: &mut CoprocHarness<DistCoproc>, op: Op, routes: &[Route]) {
-    for command in Command::encode(op, routes) {
+    for command in Command::encode(op, None, routes) {
         assert_eq!(*replica.apply(WallMs(0), command), [Reply::Done as u8]);
     }
 }
@@ -94,7 +95,7 @@ proptest! {
     fn commands_that_make_no_sense_change_nothing(bytes in prop::collection::vec(any::<u8>(), 0..40), cut in 1usize..20) {
         let mut replica = harness();
         replica.apply(WallMs(0), bytes);
-        let command = Command::encode(Op::Add, &vec![inbox_route("t", "a/b", "c", 1); 2]).pop().unwrap();
+        let command = Command::encode(Op::Add, None, &vec![inbox_route("t", "a/b", "c", 1); 2]).pop().unwrap();
         let reply = replica.apply(WallMs(0), command.slice(..command.len() - cut));
         prop_assert_eq!(&*reply, [Reply::NotUnderstood as u8]);
         prop_assert!(replica.space().is_empty());
@@ -153,6 +154,62 @@ fn the_late_add_of_a_former_owner_does_not_replace_what_the_present_one_subscrib
     replica.coproc().index.matches(&base_types::TenantId::new("t").unwrap(), &crate::testing::topic("a"), &mut found);
     assert_eq!(found.inboxes[0].options, options);
     replica.check();
+}
+
+/// Returns the command by which a connection changes the route from a filter, having begun at the revision `since`.
+fn change(op: Op, since: u64, filter: &str, connection: u64) -> Bytes {
+    Command::encode(op, Some(Revision(since)), &[owned(inbox_route("t", filter, "c", 1), connection)]).remove(0)
+}
+
+#[test]
+fn a_removal_stops_the_changes_that_the_same_or_an_older_connection_has_begun_before_it() {
+    use Op::{Add, Remove};
+    // Each command has its operation, the revision at which it began, and its connection.
+    for (commands, routes) in [
+        (&[(Remove, 0, 2), (Add, 0, 1)][..], 0),
+        (&[(Remove, 0, 2), (Add, 0, 2)], 0),
+        (&[(Remove, 0, 2), (Add, 0, 3)], 1),
+        (&[(Remove, 0, 2), (Add, 1, 2)], 1),
+        // A restore or a recovery has brought the subscription back.
+        (&[(Remove, 0, 2), (Add, 1, 0)], 1),
+        // The first attempt of a removal arrives after its retry.
+        (&[(Remove, 0, 2), (Add, 1, 2), (Remove, 0, 2)], 1),
+        // A connection that has lost its session doesn't change the tombstone.
+        (&[(Remove, 0, 3), (Remove, 1, 1), (Add, 0, 2)], 0),
+        (&[(Remove, 0, 3), (Remove, 1, 1), (Add, 1, 3)], 1),
+    ] {
+        let mut replica = harness();
+        for &(op, since, connection) in commands {
+            assert_eq!(*replica.apply(WallMs(0), change(op, since, "a", connection)), [Reply::Done as u8]);
+        }
+        assert_eq!(replica.coproc().index.route_count(), routes, "{commands:?}");
+        replica.check();
+    }
+}
+
+#[test]
+fn tombstones_expire_and_older_changes_are_then_refused() {
+    let mut replica = harness();
+    for second in 0..600 {
+        replica.apply(WallMs(1000 * second), change(Op::Remove, second, &format!("a/{second}"), 2));
+    }
+    // Each removal of the last minute has two keys, and one more has the revisions.
+    assert_eq!(replica.space().len(), 2 * 60 + 1);
+    let now = WallMs(600_000);
+    assert_eq!(*replica.apply(now, change(Op::Add, 539, "a/539", 1)), [Reply::TooOld as u8]);
+    assert_eq!(*replica.apply(now, change(Op::Add, 540, "a/540", 1)), [Reply::Done as u8]);
+    assert_eq!(replica.coproc().index.route_count(), 0);
+    replica.check();
+}
+
+#[test]
+fn a_repeated_removal_outlasts_the_tombstone_of_the_first() {
+    let mut replica = harness();
+    for (second, since, filter) in [(0, 0, "a"), (50, 1, "a"), (70, 2, "b")] {
+        replica.apply(WallMs(1000 * second), change(Op::Remove, since, filter, 2));
+    }
+    assert_eq!(*replica.apply(WallMs(70_000), change(Op::Add, 1, "a", 2)), [Reply::Done as u8]);
+    assert_eq!(replica.coproc().index.route_count(), 0);
 }
 
 #[test]

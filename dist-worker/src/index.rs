@@ -6,6 +6,7 @@ use crate::api::{DistListener, InboxMatch, Matches, Receiver, Route};
 use crate::claims::Claims;
 use crate::clients::Clients;
 use crate::index::routes::Routes;
+use crate::tombstones::Revision;
 use base_types::{ClientKey, ConnectionOrder, NodeRun, TenantId, TopicFilter, TopicName};
 use crossbeam_utils::sync::ShardedLock;
 use foldhash::fast::RandomState;
@@ -35,6 +36,7 @@ pub struct RouteIndex {
     /// Whether this node leads the Raft group of the routes.
     leads: AtomicBool,
     claims: Mutex<Claims>,
+    revision: AtomicU64,
     listener: Listener,
     resets: Resets,
 }
@@ -80,6 +82,7 @@ impl RouteIndex {
             runs: Mutex::default(),
             leads: AtomicBool::new(false),
             claims: Mutex::default(),
+            revision: AtomicU64::new(0),
             listener: Listener::default(),
             resets: Resets::default(),
         }
@@ -146,6 +149,14 @@ impl RouteIndex {
     pub(crate) fn set_claims(&self, claims: &Claims) {
         self.claims.lock().unwrap_or_else(PoisonError::into_inner).clone_from(claims);
         self.resets.add();
+    }
+
+    pub(crate) fn revision(&self) -> Revision {
+        Revision(self.revision.load(Ordering::Acquire))
+    }
+
+    pub(crate) fn set_revision(&self, revision: Revision) {
+        self.revision.store(revision.0, Ordering::Release);
     }
 
     pub(crate) fn stream_routes(&self) -> Vec<Route> {

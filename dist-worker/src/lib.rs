@@ -21,9 +21,11 @@ mod index;
 mod schema;
 #[cfg(test)]
 mod testing;
+mod tombstones;
 mod worker;
 
 pub use claims::{Claim, Claims};
 pub use coproc::DistCoproc;
 pub use index::{Resets, RouteIndex};
+pub use tombstones::Revision;
 pub use worker::DistWorker;

@@ -14,6 +14,9 @@ use std::ops::Range;
 pub(crate) enum KeyKind {
     Route = 1,
     Claim = 2,
+    Tombstone = 3,
+    Removal = 4,
+    Revisions = 5,
 }
 
 impl KeyKind {

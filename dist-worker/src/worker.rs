@@ -6,6 +6,7 @@ use crate::claims::{Claims, Request};
 use crate::command::{Command, Op, Reply};
 use crate::index::{Resets, RouteIndex};
 use crate::schema::{self, KeyKind};
+use crate::tombstones::Revision;
 use base_kv_api::{KvError, MutateError, RangeClient, RangeId, Visit};
 use base_types::{ClientKey, ConnectionOrder, Message, NodeRun, TenantId, TopicName};
 use bytes::Bytes;
@@ -43,6 +44,8 @@ const PAGE: usize = 1024;
 const ROOM_FORMAT: u32 = 5;
 /// First format version of the Raft log with claims and [`Op::Sweep`].
 const CLAIM_FORMAT: u32 = 5;
+/// First format version of the Raft log with [tombstones](crate::tombstones).
+const TOMBSTONE_FORMAT: u32 = 5;
 
 impl DistWorker {
     /// Creates the access to the Raft group `range`, whose state machine updates `index` on this node.
@@ -156,7 +159,10 @@ impl DistWorker {
 
     /// Returns those of the given routes that have to be added. Leaves out a route if it is stored already, or if a
     /// newer connection of the same client has stored its own.
-    fn missing(&self, mut routes: Vec<Route>) -> Result<Vec<Route>, DistError> {
+    ///
+    /// # Errors
+    /// When the replica can't be read.
+    pub fn missing(&self, mut routes: Vec<Route>) -> Result<Vec<Route>, DistError> {
         routes.retain(|route| route.filter.stream().is_none());
         let mut failed = None;
         let read = self.range.read(&mut |keys| {
@@ -213,12 +219,18 @@ impl DistWorker {
 
     /// Changes routes. They can be removed although the disk is nearly full.
     async fn change(&self, op: Op, routes: &[Route]) -> Result<(), DistError> {
-        self.commit(op, routes, matches!(op, Op::Remove | Op::Sweep)).await
+        self.commit(op, None, routes, matches!(op, Op::Remove | Op::Sweep)).await
     }
 
-    async fn commit(&self, op: Op, routes: &[Route], from_reserve: bool) -> Result<(), DistError> {
+    async fn commit(
+        &self,
+        op: Op,
+        since: Option<Revision>,
+        routes: &[Route],
+        from_reserve: bool,
+    ) -> Result<(), DistError> {
         let groups = self.recovered_groups(routes);
-        let mut replies = stream::iter(Command::encode(op, routes))
+        let mut replies = stream::iter(Command::encode(op, since, routes))
             .map(|command| self.propose(Request::Change(groups.clone(), command).encode(), from_reserve))
             .buffered(COMMANDS_AT_ONCE);
         while let Some(reply) = replies.next().await {
@@ -238,6 +250,8 @@ impl DistWorker {
             return Ok(());
         } else if *reply == [Reply::Displaced as u8] {
             "this node uses a session range whose recovery is being undone"
+        } else if *reply == [Reply::TooOld as u8] {
+            "the change was delayed for too long, or this node's replica of the routes is far behind"
         } else {
             "the replicas can't decode the command; do all nodes run the same version?"
         };
@@ -283,23 +297,39 @@ impl DistWorker {
     ///
     /// # Errors
     /// When the Raft group refuses the change or does not answer.
-    pub async fn add(&self, mut routes: Vec<Route>) -> Result<(), DistError> {
-        routes.retain(|route| route.filter.stream().is_none());
-        self.change(Op::Add, &routes).await
+    pub async fn add(&self, routes: Vec<Route>) -> Result<(), DistError> {
+        self.add_since(None, routes).await
     }
 
-    /// Works as [`DistWorker::add`], but also while the disk is nearly full. Use it only for routes that replace stored
-    /// ones, or whose number has a small limit.
+    /// Returns the revision to pass to [`Self::add_since`], or `None` while a node runs release 0.3.0. Read it before
+    /// the session store confirms the subscriptions.
+    #[must_use]
+    pub fn revision(&self) -> Option<Revision> {
+        self.range.may_write(TOMBSTONE_FORMAT).then(|| self.index.revision())
+    }
+
+    /// Works as [`DistWorker::add`], but leaves out the routes that the same or a newer connection has
+    /// [retired](Self::retire) after the revision `since`.
+    ///
+    /// # Errors
+    /// When the Raft group refuses the change or does not answer. It may refuse a revision that is over a minute old.
+    pub async fn add_since(&self, since: Option<Revision>, mut routes: Vec<Route>) -> Result<(), DistError> {
+        routes.retain(|route| route.filter.stream().is_none());
+        self.commit(Op::Add, since, &routes, false).await
+    }
+
+    /// Works as [`DistWorker::add_since`], but also while the disk is nearly full. Use it only for routes that replace
+    /// stored ones, or whose number has a small limit.
     ///
     /// # Errors
     /// When the Raft group refuses the change or does not answer.
-    pub async fn renew(&self, mut routes: Vec<Route>) -> Result<(), DistError> {
+    pub async fn renew(&self, since: Option<Revision>, mut routes: Vec<Route>) -> Result<(), DistError> {
         routes.retain(|route| route.filter.stream().is_none());
-        self.commit(Op::Add, &routes, true).await
+        self.commit(Op::Add, since, &routes, true).await
     }
 
     /// Adds only those routes that are missing in this node's replica, and returns their number. Otherwise works as
-    /// [`DistWorker::add`]. The broker uses it to make sure that each subscription has a route.
+    /// [`DistWorker::add`].
     ///
     /// # Errors
     /// When the replica can't be read, or the Raft group refuses the change or does not answer.
@@ -317,6 +347,15 @@ impl DistWorker {
     /// When the Raft group refuses the change or does not answer.
     pub async fn remove(&self, routes: Vec<Route>) -> Result<(), DistError> {
         self.change(Op::Remove, &routes).await
+    }
+
+    /// Works as [`DistWorker::remove`], for routes to a persistent session that lives on. No earlier change by the same
+    /// or an older connection can bring them back, however late it arrives, if it has used [`Self::add_since`].
+    ///
+    /// # Errors
+    /// When the Raft group refuses the change or does not answer.
+    pub async fn retire(&self, routes: Vec<Route>) -> Result<(), DistError> {
+        self.commit(Op::Remove, self.revision(), &routes, true).await
     }
 
     /// Waits until the local replica has all changes committed before the call. Returns whether a leader confirmed it.

@@ -122,10 +122,11 @@ async fn of_sleeper(
     let attached = node.inbox.attach(attach).await.map_err(NotChanged::failed)?;
     let version = attached.version.ok_or_else(|| NotChanged::failed("the session of the client has just ended"))?;
     let route = vec![Route::to_inbox(id.clone(), version.into(), filter.clone(), options.unwrap_or_default())];
+    let since = node.dist.revision();
     let changed = match options {
         Some(options) => match node.inbox.subscribe(&id, version, vec![(filter, options)]).await {
-            Ok(_) if is_new => node.dist.add(route.clone()).await.map_err(NotChanged::failed),
-            Ok(_) => node.dist.renew(route.clone()).await.map_err(NotChanged::failed),
+            Ok(_) if is_new => node.dist.add_since(since, route.clone()).await.map_err(NotChanged::failed),
+            Ok(_) => node.dist.renew(since, route.clone()).await.map_err(NotChanged::failed),
             Err(error) => Err(NotChanged::failed(error)),
         },
         None => {
@@ -139,7 +140,7 @@ async fn of_sleeper(
     base_task::critical("session release").spawn(async move {
         detach::detach(&node, detach, || drop(first)).await;
         // A client that connects doesn't wait for the operator's route.
-        if options.is_some() {
+        if options.is_some() && since.is_none() {
             SessionRoutes { node: &node, id: &id, version, lineage: None }.remove_overtaken(route).await;
         }
     });
@@ -200,17 +201,21 @@ mod tests {
 
     #[tokio::test]
     async fn a_late_route_of_an_operator_does_not_outlast_its_subscription() {
-        let cluster = Cluster::start(1).await;
-        let member = &cluster.members[0];
-        sleeping(&cluster, "meter").await;
-        member.to_routes.doom("door", Fate::Late);
-        let node = Arc::clone(&member.node);
-        let change = tokio::spawn(async move { change(&node, &TenantId::default(), "meter", "door", Some(1)).await });
-        until("the route is on its way", || member.to_routes.has_come()).await;
-        cluster.connect(0, persistent(Version::V5, "meter")).await.unsubscribe("door").await;
-        member.to_routes.release().await;
-        change.await.unwrap();
-        until("the late route is removed", || member.node.dist.route_count() == 0).await;
+        for is_mixed in [false, true] {
+            let cluster = Cluster::start(1).await;
+            let member = &cluster.members[0];
+            member.to_routes.is_mixed.store(is_mixed, std::sync::atomic::Ordering::Relaxed);
+            sleeping(&cluster, "meter").await;
+            member.to_routes.doom("door", Fate::Late);
+            let node = Arc::clone(&member.node);
+            let change =
+                tokio::spawn(async move { change(&node, &TenantId::default(), "meter", "door", Some(1)).await });
+            until("the route is on its way", || member.to_routes.has_come()).await;
+            cluster.connect(0, persistent(Version::V5, "meter")).await.unsubscribe("door").await;
+            member.to_routes.release().await;
+            change.await.unwrap();
+            until("the late route is removed", || member.node.dist.route_count() == 0).await;
+        }
     }
 
     #[tokio::test]

@@ -273,7 +273,7 @@ impl StreamService {
         let wanted = self.node.dist.routes_of(stream);
         let missing = wanted.iter().filter(|route| !routes.contains(route)).cloned().collect();
         // The definition is stored even on a full disk, where an operator may need to shrink the stream.
-        self.node.dist.renew(missing).await.map_err(pending)?;
+        self.node.dist.renew(None, missing).await.map_err(pending)?;
         let is_outdated = |route: &&Route| {
             matches!(&route.receiver, Receiver::Stream(to) if to.name == stream.name && to.revision < stream.revision)
                 && route.tenant == stream.tenant

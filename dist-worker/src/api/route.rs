@@ -92,7 +92,7 @@ impl Route {
         self.rank() > change.rank()
     }
 
-    fn rank(&self) -> (u64, u64) {
+    pub(crate) fn rank(&self) -> (u64, u64) {
         match &self.receiver {
             Receiver::Node(_) => (0, 0),
             Receiver::Inbox { incarnation, attach, .. } => (*incarnation, *attach),

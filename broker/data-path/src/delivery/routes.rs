@@ -8,4 +8,5 @@ mod session;
 
 pub use inboxes::{Ended, RouteSearch, ensure_routes, repair_routes, run_adopted, run_ended};
 pub use own::{OwnRoutes, RouteKeeper, run_own_routes};
+pub(crate) use session::Began;
 pub use session::{NotRemoved, SessionRoutes};

@@ -11,6 +11,7 @@ use crate::delivery::confirmation::FRESH_WAIT;
 use crate::delivery::connections::{Announcement, ClientConnection, ConnectionNumber};
 use crate::delivery::latest_connections::{PublisherConnection, SETTLES};
 use crate::delivery::live::SessionRef;
+use crate::delivery::routes::Began;
 use crate::delivery::routing::DeliveryPath;
 use crate::delivery::waiting::{Superseded, Turn};
 use crate::records::refusals::Reason;
@@ -432,7 +433,7 @@ impl Shard {
         };
         let unchanged = self.node.inbox.ownership(&id).filter(is_unchanged).map(|before| before.version.incarnation);
         let has_user = !attach.owner.is_empty();
-        let (lineage, began) = (self.node.inbox.lineage_of(&id), self.node.clock.now());
+        let (lineage, began) = (self.node.inbox.lineage_of(&id), Began::now(&self.node));
         let result = self.node.attach_unless_revived(attach).await;
         drop(admission);
         let mut attached = result?;
@@ -501,7 +502,7 @@ impl Shard {
         version: SessionVersion,
         lineage: Option<RangeId>,
         session: &Attached,
-        began: Instant,
+        began: Began,
     ) -> Result<(), String> {
         let subscriptions = session.subscriptions.iter().cloned();
         let routes =

@@ -8,7 +8,7 @@ use super::streams::Opening;
 use super::subscribe_order::{Change, Stored, SubscribeOrder, Turn};
 use super::takeover::taken_over;
 use crate::delivery::live::SessionRef;
-use crate::delivery::routes::SessionRoutes;
+use crate::delivery::routes::{Began, SessionRoutes};
 use crate::records::counters;
 use crate::tenants::quotas::{Quota, Shortage};
 use crate::tenants::usage::Recount;
@@ -23,13 +23,8 @@ use mqtt_session::{Event, OpId, SubscribeEntry, SubscribeOutcome};
 use std::cell::RefCell;
 use std::collections::{HashMap, HashSet};
 use std::rc::Rc;
-use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
 use tracing::debug;
-
-/// Duration of a SUBSCRIBE above which its client may have unsubscribed on another node meanwhile. That node waits
-/// twice as long for this one before it accepts the client.
-const LATE_ROUTE_AFTER: Duration = Duration::from_millis(25);
 
 /// Reason string for a subscription to a stream that exceeds a limit.
 const TOO_MANY: &str = "the client or its tenant has reached the maximum number of subscriptions";
@@ -388,7 +383,7 @@ impl Shard {
         streams: Vec<ToStream>,
     ) {
         let Request { me, op, mut turn, mut granted, mut outcomes, mut why } = request;
-        let (shard, began) = (Rc::clone(self), self.node.clock.now());
+        let shard = Rc::clone(self);
         self.spawn_for(me, async move {
             shard.until_open(me, streams, &mut outcomes, &mut why).await;
             granted.retain(|(index, _)| matches!(outcomes[*index], SubscribeOutcome::Granted(_)));
@@ -398,6 +393,7 @@ impl Shard {
             };
             let routes = list.iter().map(route).collect();
             turn.may_commit().await;
+            let began = Began::now(&shard.node);
             // Without a cluster, a message that is retained from now on reaches the session when it is published.
             let marks_due = shard.node.other_nodes.is_in_cluster() || shard.node.retain.topic_count() > 0;
             let (lineage, mut made) = (shard.node.inbox.lineage_of(&id), HashMap::new());
@@ -462,9 +458,8 @@ impl Shard {
         }
     }
 
-    /// Adds the subscription routes that lead from the topic filters of a SUBSCRIBE to a persistent session. `began` is
-    /// a time before the session store has confirmed them. Unless it `has_new` routes, this also works while the disk
-    /// is full.
+    /// Adds the subscription routes that lead from the topic filters of a SUBSCRIBE to a persistent session. Unless it
+    /// `has_new` routes, this also works while the disk is full.
     pub(super) async fn add_routes(
         self: &Rc<Self>,
         id: &ClientKey,
@@ -472,12 +467,15 @@ impl Shard {
         lineage: Option<RangeId>,
         routes: Vec<Route>,
         has_new: bool,
-        began: Instant,
+        began: Began,
     ) -> Result<(), String> {
         self.node.confirm_lineage(id, lineage).await.map_err(|error| error.to_string())?;
         let dist = &self.node.dist;
-        let added = if has_new { dist.add(routes.clone()).await } else { dist.renew(routes.clone()).await };
-        if self.node.clock.now().saturating_duration_since(began) > LATE_ROUTE_AFTER {
+        let added = match has_new {
+            true => dist.add_since(began.revision, routes.clone()).await,
+            false => dist.renew(began.revision, routes.clone()).await,
+        };
+        if began.needs_check(&self.node) {
             // SUBACK does not wait for this check, which may take long.
             let (shard, id) = (Rc::clone(self), id.clone());
             super::SHARD.spawn_local(async move {

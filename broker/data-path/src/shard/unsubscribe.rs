@@ -293,6 +293,22 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn a_late_route_needs_no_help_from_its_node_to_stay_away() {
+        for is_spread in [false, true] {
+            let cluster = if is_spread { Cluster::start_spread(2).await } else { Cluster::start(2).await };
+            let mut old = cluster.connect(0, persistent(Version::V5, "device")).await;
+            let routes = &cluster.members[0].to_routes;
+            routes.doom("news", Fate::Late);
+            old.ask_for("news", QoS::AtLeastOnce).await;
+            until("the route is in flight", || routes.has_come()).await;
+            cluster.connect(1, persistent(Version::V5, "device")).await.unsubscribe("news").await;
+            routes.doom("news", Fate::RefusedLate);
+            routes.release().await;
+            assert_eq!(cluster.members[0].node.dist.route_count(), 0);
+        }
+    }
+
+    #[tokio::test]
     async fn a_route_stays_until_an_earlier_subscribe_has_added_its_replacement() {
         let cluster = Cluster::start(1).await;
         let (member, mut device) = (&cluster.members[0], cluster.connect(0, persistent(Version::V5, "device")).await);

@@ -140,12 +140,11 @@ async fn add_missing(node: &Node, range: Option<u64>, mut seen: Option<&mut Vec<
             }
         }
         page.subscriptions.retain(|(inbox, incarnation, ..)| !node.is_revived(inbox, *incarnation));
-        let routes = page.subscriptions.iter().cloned().map(lowest_route);
-        let new = node.dist.ensure(routes.collect()).await.map_err(|error| error.to_string())?;
-        if new > 0 {
-            Box::pin(remove_overtaken(node, range, after, page.subscriptions)).await?;
+        let routes = page.subscriptions.into_iter().map(lowest_route).collect();
+        let missing = node.dist.missing(routes).map_err(|error| error.to_string())?;
+        if !missing.is_empty() {
+            added += Box::pin(add_unless_ended(node, range, after, missing)).await?;
         }
-        added += new;
         match page.next {
             Some(next) => after = Some(next),
             None => return Ok(added),
@@ -161,34 +160,38 @@ fn lowest_route((inbox, incarnation, filter, options): Stored) -> Route {
     Route::to_inbox(inbox, ConnectionOrder { incarnation, number: 0 }, filter, options)
 }
 
-/// Removes the routes of the subscriptions that have ended since their page was read. Nothing else would find such a
-/// route, and it would deliver messages whose subscription is denied.
-async fn remove_overtaken(
+/// Adds those routes for a page of subscriptions whose subscription still exists, and returns their number. Nothing
+/// would find any other route later, and it would deliver messages whose subscription is denied.
+async fn add_unless_ended(
     node: &Node,
     range: Option<u64>,
     after: Option<Bytes>,
-    page: Vec<Stored>,
-) -> Result<(), String> {
-    let numbers: BTreeSet<_> = page.iter().map(|(inbox, ..)| node.inbox.number_of(inbox)).collect();
+    routes: Vec<Route>,
+) -> Result<u64, String> {
+    let session = |route: &Route| {
+        let Receiver::Inbox { client, incarnation, .. } = &route.receiver else { return None };
+        Some((ClientKey { tenant: route.tenant.clone(), client: client.clone() }, *incarnation))
+    };
+    let since = node.dist.revision();
+    let numbers: BTreeSet<_> =
+        routes.iter().filter_map(session).map(|(inbox, _)| node.inbox.number_of(&inbox)).collect();
     for number in numbers {
         node.inbox.linearize_range(number).await.map_err(|error| error.to_string())?;
     }
-    let current = subscriptions(node, range, after).await?.subscriptions;
-    let current: BTreeSet<_> =
-        current.iter().map(|(inbox, incarnation, filter, _)| (inbox, incarnation, filter)).collect();
-    let mut ended = Vec::new();
-    for stored in page {
-        let (inbox, incarnation, filter, _) = &stored;
-        if !current.contains(&(inbox, incarnation, filter))
-            && !node.inbox.has_subscription(inbox, *incarnation, filter).await.map_err(|error| error.to_string())?
+    let page = subscriptions(node, range, after).await?.subscriptions;
+    let page: BTreeSet<_> = page.iter().map(|(inbox, incarnation, filter, _)| (inbox, *incarnation, filter)).collect();
+    let mut needed = Vec::new();
+    for route in routes {
+        let Some((inbox, incarnation)) = session(&route) else { continue };
+        // New subscriptions can have pushed this one to the next page.
+        if page.contains(&(&inbox, incarnation, &route.filter))
+            || node.inbox.has_subscription(&inbox, incarnation, &route.filter).await.map_err(|it| it.to_string())?
         {
-            ended.push(lowest_route(stored));
+            needed.push(route);
         }
     }
-    if ended.is_empty() {
-        return Ok(());
-    }
-    node.dist.remove(ended).await.map_err(|error| error.to_string())
+    let count = needed.len() as u64;
+    node.dist.add_since(since, needed).await.map(|()| count).map_err(|error| error.to_string())
 }
 
 /// Repairs the subscription routes after a recovery from a lost majority, which may have lost sessions or routes.
@@ -356,20 +359,27 @@ pub async fn run_ended(node: Arc<Node>, mut ended: mpsc::Receiver<Ended>, stop: 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::{Cluster, persistent};
+    use crate::testing::{Cluster, Fate, persistent, until};
     use base_types::QoS;
     use mqtt_codec::{Packet, Version};
 
     #[tokio::test]
     async fn a_search_leaves_no_route_for_a_subscription_that_has_ended_meanwhile() {
         let cluster = Cluster::start(1).await;
-        let node = &cluster.members[0].node;
+        let (node, routes) = (&cluster.members[0].node, &cluster.members[0].to_routes);
         let mut device = cluster.connect(0, persistent(Version::V5, "device")).await;
-        device.subscribe_all(["kept", "ended"], QoS::AtLeastOnce).await;
+        device.subscribe_all(["kept", "ended before", "ended during"], QoS::AtLeastOnce).await;
         let page = subscriptions(node, None, None).await.unwrap().subscriptions;
-        device.unsubscribe("ended").await;
-        assert_eq!(node.dist.ensure(page.iter().cloned().map(lowest_route).collect()).await.unwrap(), 1);
-        remove_overtaken(node, None, None, page).await.unwrap();
+        node.dist.sweep(&|_, _, _| false).await.unwrap();
+        device.unsubscribe("ended before").await;
+        routes.doom("kept", Fate::Late);
+        let overtake = async {
+            until("the routes are in flight", || routes.has_come()).await;
+            device.unsubscribe("ended during").await;
+            routes.release().await;
+        };
+        let search = add_unless_ended(node, None, None, page.into_iter().map(lowest_route).collect());
+        tokio::join!(search, overtake).0.unwrap();
         let mut filters = Vec::new();
         node.dist.each_route(&mut |route| filters.push(route.filter.to_text())).await.unwrap();
         assert_eq!(filters, ["kept"]);

@@ -2,19 +2,45 @@
 //!
 //! A route must not outlast its subscription, because nothing would authorize it any more (P8). So a removal marks
 //! the subscription, removes the route, and only then the subscription. A later connection that finds the mark sets the
-//! route again. Its route outranks the removal, however late that arrives (P1, P4).
+//! route again. Its route outranks the removal, however late that arrives (P1, P4). In turn, the route
+//! store remembers a removal, and skips the late route of an older connection.
 
 use crate::delivery::confirmation::FRESH_WAIT;
 use crate::delivery::node::Node;
 use base_kv_api::RangeId;
 use base_types::{ClientKey, SubscriptionFilter, SubscriptionOptions};
+use dist_worker::Revision;
 use dist_worker::api::Route;
 use inbox_api::{InboxError, SessionVersion};
+use std::time::{Duration, Instant};
 use tracing::{debug, warn};
+
+/// Duration of a SUBSCRIBE above which its client may have unsubscribed on another node meanwhile. That node waits
+/// twice as long for this one before it accepts the client.
+const LATE_ROUTE_AFTER: Duration = Duration::from_millis(25);
 
 /// Number of attempts to remove subscription routes that were committed only after the client had unsubscribed on
 /// another node. Each takes up to [`FRESH_WAIT`].
 const LATE_ROUTE_TRIES: u32 = 8;
+
+/// Moment before the session store has confirmed the subscriptions that are to get routes.
+#[derive(Clone, Copy)]
+pub(crate) struct Began {
+    /// See [`DistWorker::revision`](dist_worker::DistWorker::revision).
+    pub(crate) revision: Option<Revision>,
+    at: Instant,
+}
+
+impl Began {
+    pub(crate) fn now(node: &Node) -> Self {
+        Self { revision: node.dist.revision(), at: node.clock.now() }
+    }
+
+    /// Returns whether routes that are committed by now need [`SessionRoutes::remove_overtaken`].
+    pub(crate) fn needs_check(self, node: &Node) -> bool {
+        self.revision.is_none() && node.clock.now().saturating_duration_since(self.at) > LATE_ROUTE_AFTER
+    }
+}
 
 /// Routes to a persistent session, as one of its connections changes them.
 pub struct SessionRoutes<'a> {
@@ -69,7 +95,8 @@ impl SessionRoutes<'_> {
     }
 
     /// Removes subscription routes that were committed only after the client had connected to another node and
-    /// unsubscribed there. Routes that the client has added on its newer connection stay.
+    /// unsubscribed there. Routes that the client has added on its newer connection stay. Only needed while a node runs
+    /// release 0.3.0, whose route store doesn't remember removals.
     pub async fn remove_overtaken(&self, mut routes: Vec<Route>) {
         let Self { node, id, version, .. } = *self;
         for _ in 0..LATE_ROUTE_TRIES {
@@ -117,7 +144,7 @@ impl SessionRoutes<'_> {
         };
         node.confirm_lineage(id, lineage).await?;
         node.dist
-            .remove(filters.iter().map(route).collect())
+            .retire(filters.iter().map(route).collect())
             .await
             .map_err(|error| InboxError::Unavailable { cause: error.to_string() })
     }
