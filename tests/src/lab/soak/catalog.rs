@@ -287,6 +287,7 @@ pub(super) static KINDS: &[Kind] = &[
                 "unsubscribe",
                 "overtaken-unsubscribe",
                 "overtaken-subscribe",
+                "abandoned-subscribe",
                 "replaced-filter",
             ],
         )],

@@ -265,8 +265,9 @@ pub(super) fn deny_subscription(site: &mut Site<'_>) -> io::Result<()> {
     if site.step.is("by", "overtaken-unsubscribe") {
         return site.without_fault(super::unsubscribes::overtake);
     }
-    if site.step.is("by", "overtaken-subscribe") {
-        return site.without_fault(super::unsubscribes::delay_routes);
+    let dies = site.step.is("by", "abandoned-subscribe");
+    if dies || site.step.is("by", "overtaken-subscribe") {
+        return site.without_fault(|site| super::unsubscribes::delay_routes(site, dies));
     }
     if site.step.is("by", "replaced-filter") {
         return site.without_fault(super::unsubscribes::replace);

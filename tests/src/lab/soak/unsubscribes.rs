@@ -105,8 +105,9 @@ pub(super) fn overtake(site: &mut Site<'_>) -> io::Result<()> {
 }
 
 /// Cuts the link between a node and the route store's leader for a moment. Meanwhile, clients subscribe at that node,
-/// move to another one, and unsubscribe there, so that their routes arrive last.
-pub(super) fn delay_routes(site: &mut Site<'_>) -> io::Result<()> {
+/// move to another one, and unsubscribe there, so that their routes arrive last. If the first node `dies`, it hangs
+/// while its kernel sends them, and is then killed.
+pub(super) fn delay_routes(site: &mut Site<'_>, dies: bool) -> io::Result<()> {
     // The sessions must have another leader. Some setups never spread them, so this waits only for a while.
     let (start, leads_both) =
         (Instant::now(), |site: &Site<'_>, node| ["dist", "inbox"].map(|it| site.cluster.leads(node, it)) == [true; 2]);
@@ -125,17 +126,26 @@ pub(super) fn delay_routes(site: &mut Site<'_>) -> io::Result<()> {
     for mut client in clients {
         drop(client.send(&subscribe_packet(1, "secret")));
     }
+    if dies {
+        site.pass(Duration::from_millis(100))?;
+        site.cluster.stop(node)?;
+    }
     let name = tenant.clone();
     let moved = thread::spawn(move || {
         let leave = |mut client: Client| client.unsubscribe("secret").and_then(|()| client.disconnect());
         sessions(second, &name, OVERTAKEN)?.into_iter().try_for_each(leave)
     });
-    let passed = site.pass(Duration::from_millis(400));
+    let passed = site.pass(Duration::from_millis(if dies { 700 } else { 400 }));
     site.cluster.net().mend(node, leader);
     passed?;
     // A client that could not move keeps its subscription.
     drop(site.beside_clients(TIMEOUT, move || moved.join())?);
     site.pass(Duration::from_secs(3))?;
+    if dies {
+        site.load.fault();
+        site.cluster.kill(node)?;
+        site.launch(node)?;
+    }
     check_queues(site, &tenant, false)
 }
 
