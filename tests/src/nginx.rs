@@ -31,12 +31,15 @@ impl Nginx {
         let (http, tcp) = (loopback(free_port()?), loopback(free_port()?));
         fs::create_dir_all(directory)?;
         let config = directory.join("nginx.conf");
+        // By default, nginx creates these directories where only root can write.
+        let temporary = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"].map(|it| format!("{it}_temp_path {it};"));
         let text = format!(
             "load_module {};\nuser {user};\ndaemon off;\npid {}/pid;\nevents {{}}\n\
-             http {{ access_log off; server {{ listen {http}; {locations} }} }}\n\
+             http {{ access_log off; {} server {{ listen {http}; {locations} }} }}\n\
              stream {{ server {{ listen {tcp}; proxy_pass {mqtt}; }} }}\n",
             stream.display(),
             directory.display(),
+            temporary.join(" "),
         );
         fs::write(&config, text)?;
         let mut command = Command::new("/usr/sbin/nginx");
