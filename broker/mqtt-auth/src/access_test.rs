@@ -825,6 +825,28 @@ fn the_deny_rules_of_the_cluster_apply_to_the_anonymous_group_of_dynamic_securit
 }
 
 #[test]
+fn a_user_stays_only_in_a_group_that_it_may_still_join() {
+    let files = Files::new(&[], None);
+    let acls = [
+        ("publishClientReceive", "jobs/a/#"),
+        ("subscribePattern", "jobs/a/#"),
+        ("subscribePattern", "$share/own/jobs/a/#"),
+    ]
+    .map(|(kind, topic)| json!({"acltype": kind, "topic": topic, "allow": true}));
+    let json = json!({
+        "anonymousGroup": "g",
+        "groups": [{"groupname": "g", "roles": [{"rolename": "r"}]}],
+        "roles": [{"rolename": "r", "acls": acls}]
+    });
+    files.write("dynamic.json", &json.to_string());
+    let providers = vec![ProviderSpec { name: "dynamicSecurity".into(), options: json!(files.path("dynamic.json")) }];
+    let access = Access::open(AccessConfig { providers, ..AccessConfig::default() }).unwrap();
+    let guest = access.permissions(&principal(None, "c"));
+    let filters = ["jobs/#", "$share/own/jobs/#", "$share/other/jobs/#"];
+    assert_eq!(filters.map(|text| guest.revokes(&filter(text), Q1)), [false, false, true]);
+}
+
+#[test]
 fn an_acl_file_without_rules_denies_everything() {
     let files = Files::new(&[], None);
     let open = |name: &str| {

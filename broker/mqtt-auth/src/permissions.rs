@@ -449,6 +449,12 @@ impl Compiled {
         if !is_denied(whole) {
             return false;
         }
+        let in_same_group = |part: SubscriptionFilter| match (whole, part) {
+            (SubscriptionFilter::Shared(shared), SubscriptionFilter::Normal(filter)) => {
+                SubscriptionFilter::Shared(SharedFilter { filter, ..shared.clone() })
+            }
+            (_, part) => part,
+        };
         let filter = whole.topic_filter().as_str();
         for Entry { allow, pattern, .. } in &self.receive {
             if pattern.covers(filter) {
@@ -458,7 +464,7 @@ impl Compiled {
             if let Pattern::Filter(part) = pattern
                 && *allow
                 && pattern.overlaps(filter)
-                && SubscriptionFilter::parse(part).is_ok_and(|part| is_denied(&part))
+                && SubscriptionFilter::parse(part).is_ok_and(|part| is_denied(&in_same_group(part)))
             {
                 return self.subscribe.is_some();
             }
