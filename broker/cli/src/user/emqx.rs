@@ -58,6 +58,15 @@ fn table(text: &str) -> Option<usize> {
     text.lines().take(TITLE_LINES_MAX + 1).position(|line| line.trim_start().starts_with("[{user_info,"))
 }
 
+/// Returns the listener of EMQX to which the users of a table are restricted, if they are.
+pub(super) fn listener_of(text: &str) -> Option<String> {
+    let mut parser = Parser::new(text).after_lines(table(text)?);
+    parser.expect('[').ok()?;
+    let user = parser.term().ok()?;
+    let group = user.tuple().get(1)?.tuple().first()?.atom();
+    (group != "mqtt:global").then(|| group.to_owned())
+}
+
 /// Finds the header of a CSV file. Returns the number of lines above it, and the separator.
 fn header(text: &str) -> Option<(usize, char)> {
     let separator = |line: &str| {
@@ -323,7 +332,9 @@ mod tests {
         let mixed = format!("[{ann},\n {}]\n", user("'stomp:global'", "<<\"bob\">>", false));
         assert!(names(&mixed).unwrap_err().starts_with("line 4: this user belongs to \"stomp:global\""));
         assert!(names(&table.replace("mqtt:", "stomp:")).unwrap_err().contains("belongs to the gateway"));
-        assert_eq!(names(&table.replace("mqtt:global", "tcp:default")), names(&table));
+        let of_listener = table.replace("mqtt:global", "tcp:internal");
+        assert_eq!(names(&of_listener), names(&table));
+        assert_eq!((listener_of(&table), listener_of(&of_listener).as_deref()), (None, Some("tcp:internal")));
         assert_eq!(names(&format!("WARNING: Using libs from '/opt'\n{table}")), names(&table));
         assert!(names(&table[..table.len() - 2]).is_err(), "a truncated table is refused");
     }

@@ -49,6 +49,12 @@ pub(super) fn import(node: &Node, path: &Path, emqx_hash: Option<&emqx::Hashing>
     let users: Vec<Entry<'_>> = if emqx::is_one(&text) {
         converted = emqx::read(&text, emqx_hash, checked)
             .map_err(|why| CliError::Import(format!("{}: {why}", path.display())))?;
+        if let Some(listener) = emqx::listener_of(&text) {
+            output::warn(format_args!(
+                "EMQX accepts these users only at its listener {listener:?}, but Hermod accepts them wherever it uses \
+                 `clusterUsers`; to keep them from other listeners, give those their own `auth` section"
+            ));
+        }
         for user in converted.iter().filter(|user| user.is_superuser) {
             output::warn(format_args!(
                 "{:?} is a superuser in EMQX, but the access rules apply to it here; `hermod user rules` can allow more",
