@@ -74,6 +74,13 @@ fn is_publish(first: Option<&u8>) -> bool {
     matches!(first, Some(0x30..0x40))
 }
 
+/// Returns the topic of the PUBLISH at the start of `bytes`, once it has arrived.
+fn topic_of(bytes: &[u8]) -> Option<&str> {
+    let length_ends = bytes.iter().skip(1).take(4).position(|byte| byte & 0x80 == 0)?;
+    let (length, rest) = bytes.get(length_ends + 2..)?.split_first_chunk()?;
+    str::from_utf8(rest.get(..usize::from(u16::from_be_bytes(*length)))?).ok()
+}
+
 /// Returns whether the packet with this first byte waits for the bandwidth quota of its tenant. PUBACK, PUBREC, PUBREL,
 /// PUBCOMP, PINGREQ and DISCONNECT don't.
 fn is_metered(first: Option<&u8>) -> bool {
@@ -140,22 +147,23 @@ impl Input {
 }
 
 impl Conn {
-    /// Returns whether the packet that starts with `first` must wait until earlier packets have taken effect. SUBSCRIBE
+    /// Returns whether the packet at the start of `bytes` must wait until earlier packets have taken effect. SUBSCRIBE
     /// and UNSUBSCRIBE wait for the messages that were published before them. PUBLISH waits for an earlier SUBSCRIBE if
-    /// the message may pass through a store, if the client has a persistent session, or if it joins a group or reads a
-    /// stream. DISCONNECT waits until earlier messages are routed. Each packet waits while a service decides about an
+    /// the message may pass through a store, if the client has a persistent session, or if it joins a group on that
+    /// topic. DISCONNECT waits until earlier messages are routed. Each packet waits while a service decides about an
     /// earlier one. `published` is true if earlier messages of the same read are not routed yet.
-    fn must_wait(&self, first: Option<&u8>, published: bool) -> bool {
+    fn must_wait(&self, bytes: &[u8], published: bool) -> bool {
         const RETAIN: u8 = 1;
         if self.is_paused_by_service() {
             return true;
         }
-        match first {
+        match bytes.first() {
             Some(first @ 0x30..0x40) => {
                 self.subscriptions.pending > 0
+                    && !self.subscriptions.is_taken_over
                     && (first & RETAIN != 0
                         || self.session.has_inbox()
-                        || self.subscriptions.awaits_route
+                        || topic_of(bytes).is_some_and(|topic| self.subscriptions.order.is_joining(topic))
                         || self.keeps_topic_order())
             }
             // It could replace a stream reader that is still opening, whose SUBACK would then have no outcome.
@@ -179,7 +187,7 @@ impl Conn {
 
     /// Returns whether reading from the client is paused.
     pub(super) fn is_paused(&self) -> bool {
-        self.session.inbound_paused() || self.must_wait(self.input.bytes.first(), false)
+        self.session.inbound_paused() || self.must_wait(&self.input.bytes, false)
     }
 
     pub(super) fn is_packet_late(&self, now: Instant) -> bool {
@@ -317,8 +325,7 @@ impl Shard {
         if is_publish(bytes.first()) {
             published.reserve(size.min(bytes.len() / USUAL_PUBLISH_BYTES));
         }
-        while conn.is_open() && !conn.session.inbound_paused() && !conn.must_wait(bytes.first(), !published.is_empty())
-        {
+        while conn.is_open() && !conn.session.inbound_paused() && !conn.must_wait(bytes, !published.is_empty()) {
             if is_metered(bytes.first()) {
                 has_metered = true;
                 if let Some(until) = over_quota_until {
@@ -365,7 +372,7 @@ impl Shard {
             || has_metered && over_quota_until.is_some()
             || !conn.is_open()
             || conn.session.inbound_paused()
-            || conn.must_wait(bytes.first(), !published.is_empty());
+            || conn.must_wait(bytes, !published.is_empty());
         conn.input.await_rest(bytes.len(), packets, waits, at.now, self.node.limits.packet_timeout);
         has_metered || is_metered(bytes.first())
     }

@@ -41,8 +41,8 @@ pub(super) struct Subscriptions {
     /// Number of SUBSCRIBEs and UNSUBSCRIBEs that have not taken effect yet.
     pub(super) pending: usize,
     pub(super) order: SubscribeOrder,
-    /// Whether a pending SUBSCRIBE may have a filter that the client's own messages don't reach yet.
-    pub(super) awaits_route: bool,
+    /// Whether the client has connected again. Its last messages are then lost if they wait for a SUBSCRIBE.
+    pub(super) is_taken_over: bool,
 }
 
 impl Subscriptions {
@@ -51,7 +51,6 @@ impl Subscriptions {
         self.pending -= 1;
         if self.pending == 0 {
             self.order.clear();
-            self.awaits_route = false;
         }
     }
 }
@@ -74,11 +73,6 @@ impl Conn {
     pub(super) fn subscribes_live(&self) -> bool {
         self.is_open() && !self.session.has_inbox() && !self.subscriptions.filters.is_empty()
     }
-}
-
-/// Returns whether a node finds its clean sessions with this subscription at once, without a commit.
-fn is_matched_locally(filter: &SubscriptionFilter) -> bool {
-    matches!(filter, SubscriptionFilter::Normal(_)) && filter.stream().is_none()
 }
 
 /// SUBSCRIBE that has not taken effect yet.
@@ -138,8 +132,8 @@ impl Shard {
         let turn = conn.begin_change(Change::Subscribe, granted.iter().map(|(_, entry)| &entry.filter));
         for (_, entry) in &granted {
             conn.remember_options(&entry.filter, entry.options);
+            conn.subscriptions.order.join(&entry.filter);
         }
-        conn.subscriptions.awaits_route |= granted.iter().any(|(_, entry)| !is_matched_locally(&entry.filter));
         let mut request = Request { me: conn.me, op, turn, granted, outcomes, why };
         if conn.session.has_inbox()
             && let Some(inbox) = conn.inbox()
@@ -580,7 +574,7 @@ impl Shard {
 
 #[cfg(test)]
 mod tests {
-    use crate::testing::{Cluster, Fate, clean, publish};
+    use crate::testing::{Cluster, Fate, clean, persistent, publish};
     use base_types::QoS;
     use mqtt_codec::{Packet, Version};
 
@@ -610,6 +604,34 @@ mod tests {
         assert!(matches!(client.answer().await, Some(Packet::SubAck(_))));
         client.publish(publish("jobs", "later", QoS::AtLeastOnce, 1)).await;
         assert_eq!(client.payload().await, "own");
+    }
+
+    #[tokio::test]
+    async fn a_message_on_another_topic_does_not_wait_for_a_shared_subscription() {
+        let cluster = Cluster::start(1).await;
+        let mut client = cluster.connect(0, clean(Version::V5, "c")).await;
+        client.subscribe("state", QoS::AtMostOnce).await;
+        cluster.members[0].to_routes.doom("jobs", Fate::Late);
+        client.ask_for("$share/group/jobs", QoS::AtMostOnce).await;
+        client.send(Packet::Publish(publish("state", "up", QoS::AtMostOnce, 0))).await;
+        assert_eq!(client.payload().await, "up");
+    }
+
+    #[tokio::test]
+    async fn a_message_that_waits_for_a_subscription_is_published_if_its_client_connects_again() {
+        for connect in [clean, persistent] {
+            let cluster = Cluster::start(1).await;
+            let mut reader = cluster.connect(0, clean(Version::V5, "reader")).await;
+            reader.subscribe("state", QoS::AtMostOnce).await;
+            let mut client = cluster.connect(0, connect(Version::V5, "c")).await;
+            cluster.members[0].to_routes.doom("jobs", Fate::Late);
+            client.ask_for("$share/jobs/state", QoS::AtMostOnce).await;
+            client.send_together([Packet::PingReq, Packet::Publish(publish("state", "old", QoS::AtMostOnce, 0))]).await;
+            assert_eq!(client.read().await, Some(Packet::PingResp));
+            let mut client = cluster.connect(0, connect(Version::V5, "c")).await;
+            client.publish(publish("state", "new", QoS::AtLeastOnce, 1)).await;
+            assert_eq!(reader.payload().await, "old");
+        }
     }
 
     #[tokio::test]

@@ -1,10 +1,14 @@
 //! Lets the SUBSCRIBE and UNSUBSCRIBE packets of a client take effect in the order in which they arrived, although
 //! their changes are committed concurrently. Keeps track of what the session store has meanwhile.
 
+use base_types::{SubscriptionFilter, TopicFilter, TopicName};
 use mqtt_session::SubscribeEntry;
 use std::collections::hash_map::Entry;
 use std::collections::{HashMap, HashSet};
 use tokio::sync::oneshot;
+
+/// Number of pending shared subscriptions at which all messages wait, instead of being compared with each.
+const JOINING_MAX: usize = 16;
 
 /// SUBSCRIBE and UNSUBSCRIBE packets of a connection that have not taken effect yet.
 #[derive(Debug, Default)]
@@ -23,6 +27,8 @@ struct Pending {
     latest: Option<oneshot::Receiver<()>>,
     /// Whether one of these packets is a SUBSCRIBE.
     has_subscribe: bool,
+    /// Topic filters of their shared subscriptions, which even this node finds only through a committed route.
+    joining: Vec<TopicFilter>,
     /// Topic filters of a clean session whose last SUBSCRIBE has failed, and so has removed their subscription.
     undone: HashSet<String>,
     /// Topic filters that these packets change in the stored session.
@@ -65,6 +71,23 @@ impl SubscribeOrder {
             filters.push(filter);
         }
         Turn { previous: pending.latest.replace(latest), follows, filters, _end: end }
+    }
+
+    /// Notes a filter of the latest SUBSCRIBE for [`Self::is_joining`].
+    pub(super) fn join(&mut self, filter: &SubscriptionFilter) {
+        if let (Some(pending), SubscriptionFilter::Shared(shared)) = (&mut self.0, filter)
+            && pending.joining.len() < JOINING_MAX
+        {
+            pending.joining.push(shared.filter.detached());
+        }
+    }
+
+    /// Returns whether a pending shared subscription may match the topic of a PUBLISH. With a topic alias, that is
+    /// empty.
+    pub(super) fn is_joining(&self, topic: &str) -> bool {
+        let Some(Pending { joining, .. }) = self.0.as_deref().filter(|it| !it.joining.is_empty()) else { return false };
+        let Ok(topic) = TopicName::new(topic.to_owned()) else { return true };
+        joining.len() == JOINING_MAX || joining.iter().any(|filter| filter.matches(&topic))
     }
 
     /// Returns [`Pending::undone`], while a packet is pending.

@@ -62,6 +62,7 @@ impl Shard {
             isolate(conn, || {
                 let (at, mut conn_ref) = (self.moment(), conn.borrow_mut());
                 conn_ref.allow_disconnect();
+                conn_ref.subscriptions.is_taken_over = true;
                 if !conn_ref.is_open() || !conn_ref.session.is_connected() {
                     return;
                 }
