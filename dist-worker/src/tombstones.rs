@@ -1,9 +1,9 @@
 //! Remembers recent removals of routes to persistent sessions, so that a delayed command can't undo one.
 //!
 //! A connection adds a route after the session store has accepted its subscription. That command can be delayed for any
-//! time, while a newer connection unsubscribes. So each removal gets the next [`Revision`] and leaves a *tombstone*, and
-//! each change names the revision at which it began. The store skips a route that the same or a newer connection has
-//! removed since then.
+//! time, while a newer connection unsubscribes. So each removal gets the next [`Revision`] and leaves a *tombstone*,
+//! and each change names the revision at which it began. The store skips a route that the same or a newer connection
+//! has removed since then.
 //!
 //! Tombstones expire. The store refuses a change that began before an expired one, so no delay is long enough to undo
 //! a removal.

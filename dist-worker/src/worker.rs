@@ -349,7 +349,7 @@ impl DistWorker {
         self.change(Op::Remove, &routes).await
     }
 
-    /// Works as [`DistWorker::remove`], for routes to a persistent session that lives on. No earlier change by the same
+    /// Works as [`DistWorker::remove`], for routes to persistent sessions. No earlier change by the same
     /// or an older connection can bring them back, however late it arrives, if it has used [`Self::add_since`].
     ///
     /// # Errors

@@ -2,9 +2,10 @@
 
 use crate::delivery::node::Node;
 use crate::delivery::will_rights::{WillRights, name_tag};
-use base_types::{ClientId, ClientKey, Message, TenantId, TopicName, WallMs};
+use base_types::{ClientId, ClientKey, Message, SharedFilter, SubscriptionFilter, TenantId, TopicName, WallMs};
 use bytes::Bytes;
 use bytestring::ByteString;
+use dist_worker::api::InboxMatch;
 use inbox_api::{Adopts, Ownership, PendingWill, SessionRules};
 use mqtt_auth::{Permissions, Principal, UserName, WillRules, without_jwt};
 use mqtt_transport::{Peer, is_chain_revoked};
@@ -178,6 +179,17 @@ impl Node {
         }
         self.ownership(&id, incarnation).is_some_and(|session| {
             self.is_banned(&id, &session.owner) || !is_connected && self.check_receiver(&id, &session, <[_]>::is_empty)
+        })
+    }
+
+    /// Returns whether an offline session is certain to lose a shared subscription when its client returns.
+    pub(crate) fn is_revoked_member(&self, tenant: &TenantId, member: &InboxMatch, shared: &SharedFilter) -> bool {
+        let id = ClientKey { tenant: tenant.clone(), client: member.client.clone() };
+        let session = self.ownership(&id, member.incarnation).filter(|it| it.rules != SessionRules::OfLogin);
+        let revokes = |it: &Permissions| it.revokes(&SubscriptionFilter::Shared(shared.clone()), member.options.qos);
+        session.is_some_and(|session| {
+            self.check_receiver(&id, &session, |rights| !rights.is_empty() && rights.iter().all(revokes))
+                && !self.is_connected(tenant, &id.client)
         })
     }
 

@@ -43,6 +43,32 @@ async fn a_banned_session_keeps_queuing_under_mosquitto_rules() {
 }
 
 #[tokio::test]
+async fn an_offline_member_whose_subscription_is_revoked_gets_no_more_jobs() {
+    const GROUP: &str = "$oshare/g/jobs/#";
+    let cluster = Cluster::start(1).await;
+    for id in ["revoked", "worker"] {
+        let mut member = cluster.connect(0, persistent(Version::V5, id)).await;
+        member.subscribe(GROUP, QoS::AtLeastOnce).await;
+        member.send(Packet::Disconnect(Default::default())).await;
+        member.closed().await;
+    }
+    let node = &cluster.members[0].node;
+    until("the members are offline", || node.inbox.holders().is_empty()).await;
+    set_rules(
+        &cluster,
+        "rules: [{deny: subscribe, clients: revoked, topics: 'jobs/#', exact: true}, {allow: all, topics: '#'}]",
+    );
+    let publishers = ["a", "b", "c", "d", "e", "f", "g", "h"];
+    for id in publishers {
+        cluster.connect(0, clean(Version::V5, id)).await.publish(publish("jobs/1", id, QoS::AtLeastOnce, 1)).await;
+    }
+    let mut worker = cluster.connect(0, persistent(Version::V5, "worker")).await;
+    for id in publishers {
+        assert_eq!(worker.payload().await, id);
+    }
+}
+
+#[tokio::test]
 async fn a_denied_qos_2_redelivery_frees_its_packet_id() {
     for version in [Version::V5, Version::V4] {
         let cluster = Cluster::start(1).await;

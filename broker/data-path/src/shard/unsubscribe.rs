@@ -294,17 +294,23 @@ mod tests {
 
     #[tokio::test]
     async fn a_late_route_needs_no_help_from_its_node_to_stay_away() {
-        for is_spread in [false, true] {
+        for (is_spread, is_resumed) in [(false, true), (true, true), (false, false)] {
             let cluster = if is_spread { Cluster::start_spread(2).await } else { Cluster::start(2).await };
             let mut old = cluster.connect(0, persistent(Version::V5, "device")).await;
-            let routes = &cluster.members[0].to_routes;
+            let (routes, dist) = (&cluster.members[0].to_routes, &cluster.members[0].node.dist);
+            old.subscribe("weather", QoS::AtLeastOnce).await;
             routes.doom("news", Fate::Late);
             old.ask_for("news", QoS::AtLeastOnce).await;
             until("the route is in flight", || routes.has_come()).await;
-            cluster.connect(1, persistent(Version::V5, "device")).await.unsubscribe("news").await;
+            if is_resumed {
+                cluster.connect(1, persistent(Version::V5, "device")).await.unsubscribe("news").await;
+            } else {
+                cluster.connect(1, clean(Version::V5, "device")).await;
+                until("the routes of the ended session are removed", || dist.route_count() == 0).await;
+            }
             routes.doom("news", Fate::RefusedLate);
             routes.release().await;
-            assert_eq!(cluster.members[0].node.dist.route_count(), 0);
+            assert_eq!(dist.route_count(), usize::from(is_resumed));
         }
     }
 

@@ -340,7 +340,7 @@ pub async fn run_ended(node: Arc<Node>, mut ended: mpsc::Receiver<Ended>, stop: 
         sessions.retain(|ended| node.inbox.incarnation(&ended.inbox) != Some(ended.incarnation));
         let all: Vec<_> = sessions.iter().map(|ended| (ended.inbox.clone(), ended.incarnation)).collect();
         let members: Vec<_> = sessions.iter().map(Ended::as_member).collect();
-        let removed = node.dist.remove(sessions.drain(..).flat_map(Ended::into_routes).collect()).await;
+        let removed = node.dist.retire(sessions.drain(..).flat_map(Ended::into_routes).collect()).await;
         let mut settled = removed.map_err(|error| error.to_string());
         for member in members {
             if settled.is_ok() {

@@ -90,6 +90,22 @@ mod tests {
     use base_types::QoS;
     use mqtt_codec::{Packet, Version};
 
+    #[tokio::test]
+    async fn the_route_of_an_ended_session_takes_no_turn() {
+        let cluster = Cluster::start(1).await;
+        let routes = &cluster.members[0].to_routes;
+        let mut worker = cluster.connect(0, persistent(Version::V5, "worker")).await;
+        worker.subscribe("$share/g/jobs", QoS::AtLeastOnce).await;
+        cluster.connect(0, persistent(Version::V5, "leaving")).await.subscribe("$share/g/jobs", QoS::AtMostOnce).await;
+        routes.doom("leaving", Fate::Late);
+        let mut successor = cluster.connect(0, clean(Version::V5, "leaving")).await;
+        until("the route is about to be removed", || routes.has_come()).await;
+        for job in ["first", "second", "third"] {
+            successor.publish(publish("jobs", job, QoS::AtLeastOnce, 1)).await;
+        }
+        assert_eq!([worker.payload().await, worker.payload().await], ["first", "second"]);
+    }
+
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_message_for_a_member_whose_session_ends_meanwhile_goes_to_another() {
         for qos in [QoS::AtLeastOnce, QoS::ExactlyOnce] {

@@ -41,8 +41,15 @@ impl Node {
     ) -> Option<Picked> {
         let shared: &SharedFilter = &group.filter;
         let pick_live = || live.pick(tenant, shared, message, &self.access).map(Picked::Live);
+        // The routes of an ended session remain for a moment.
+        let lives = |member: &&InboxMatch| {
+            self.inbox
+                .may_live(&ClientKey { tenant: tenant.clone(), client: member.client.clone() }, member.incarnation)
+        };
         let may_receive = |member: &&InboxMatch| {
-            !self.is_session_banned(tenant, &member.client, member.incarnation)
+            lives(member)
+                && !self.is_session_banned(tenant, &member.client, member.incarnation)
+                && !self.is_revoked_member(tenant, member, shared)
                 && self.may_receive(tenant, &member.client, member.incarnation, &message.topic)
         };
         let others = group.nodes.iter().filter(|run| **run != self.run && !tried.contains(&run.node));
@@ -53,9 +60,12 @@ impl Node {
         // If all members are locked out, one of them keeps the message until it may connect again. If this node
         // denies it to all of them, their own nodes may have other rules.
         let pick_banned = || {
-            let allowed =
-                group.inboxes.iter().filter(|it| self.may_receive(tenant, &it.client, it.incarnation, &message.topic));
-            let denied = group.inboxes.iter().filter(|_| self.access.rules_differ());
+            let allowed = group
+                .inboxes
+                .iter()
+                .filter(lives)
+                .filter(|it| self.may_receive(tenant, &it.client, it.incarnation, &message.topic));
+            let denied = group.inboxes.iter().filter(|_| self.access.rules_differ()).filter(lives);
             self.pick_ordered(allowed, publisher_of(message), &[], || None)
                 .or_else(|| self.pick_ordered(denied, publisher_of(message), &[], || None))
         };
@@ -170,9 +180,7 @@ impl Node {
         self.dist.matches(tenant, &message.topic, &mut matches);
         let group = matches.groups.iter().find(|group| *group.filter == *shared)?;
         let is_candidate = |it: &&InboxMatch| {
-            // The routes of an ended session remain for a moment.
-            self.inbox.may_live(&ClientKey { tenant: tenant.clone(), client: it.client.clone() }, it.incarnation)
-                && (it.options.qos > QoS::AtMostOnce || self.is_connected(tenant, &it.client))
+            (it.options.qos > QoS::AtMostOnce || self.is_connected(tenant, &it.client))
                 && !denials.contains(&it.client, it.incarnation)
         };
         let inboxes = group.inboxes.iter().filter(is_candidate).cloned().collect();
