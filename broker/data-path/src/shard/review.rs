@@ -419,10 +419,11 @@ impl Withdrawal<'_> {
             let Some(last) = entries.last() else { return Ok(from) };
             from = last.seq + 1;
             entries.retain(|entry| {
-                any_matches(denied, &entry.message.topic) && !kept.iter().any(|it| may_have_queued(it, entry))
+                any_matches(denied, &entry.message.topic)
+                    && !kept.iter().any(|it| entry.groups.fits(it, &entry.message.topic))
             });
             let (passings, lost): (Vec<_>, Vec<u64>) =
-                entries.iter().map(|entry| member.pass_on(node, entry, sent_upto(entry))).unzip();
+                entries.iter().map(|entry| member.pass_on_withdrawn(node, entry, sent_upto(entry))).unzip();
             let settled = Passing::settle_all(node, passings).await;
             // These messages go to no other member, so none of them has failed.
             let held: Vec<u64> = entries.iter().filter(|entry| may_be_held(entry)).map(|entry| entry.seq).collect();

@@ -79,6 +79,11 @@ impl Member {
         self.offer(node, entry, sent_upto, &entry.message, Candidates::All)
     }
 
+    /// Like [`Self::pass_on`], for a message whose subscription is denied. The session may still have its route.
+    pub(crate) fn pass_on_withdrawn(&self, node: &Node, entry: &Entry, sent_upto: u64) -> (Passing, u64) {
+        self.offer(node, entry, sent_upto, &entry.message, Candidates::Others)
+    }
+
     /// Like [`Self::pass_on`], for a message that the connected client may not receive. Records the denial.
     pub(crate) fn pass_on_denied(&self, node: &Node, entry: &Entry, sent_upto: u64) -> (Passing, u64) {
         let (ClientKey { tenant, client }, incarnation) = (&self.inbox, self.giver.incarnation());
