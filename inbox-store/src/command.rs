@@ -168,6 +168,8 @@ pub(crate) enum Command {
     Unsubscribe {
         version: SessionVersion,
         filters: Vec<SubscriptionFilter>,
+        /// Whether the subscriptions are denied. Only an [`extended`] command says so.
+        is_withdrawal: bool,
     },
     Insert(InsertCommand),
     Commit {
@@ -647,6 +649,7 @@ impl Command {
             UNSUBSCRIBE => Self::Unsubscribe {
                 version: read_version(&mut r)?,
                 filters: read_list(&mut r, SubscriptionFilter::decode)?,
+                is_withdrawal: read_extended(&mut r)?,
             },
             COMMIT => Self::Commit { version: read_version(&mut r)?, mark: r.varint()?, commit: read_commit(&mut r)? },
             DETACH_RUNS => Self::DetachRuns {

@@ -309,8 +309,12 @@ impl SessionRange {
         &self,
         version: SessionVersion,
         filters: Vec<SubscriptionFilter>,
+        is_withdrawal: bool,
     ) -> Result<Vec<bool>, InboxError> {
-        let command = command::unsubscribe(version, &filters);
+        let mut command = command::unsubscribe(version, &filters);
+        if is_withdrawal && self.range.may_write(command::EXTENDED_FORMAT) {
+            command = command::extended(&command);
+        }
         let first = self.range.mutate_from_reserve(command.clone());
         let (reply, is_repeated) = self.change_surely(command, first).await?;
         Ok(reply::read_flags(reply)?.into_iter().map(|existed| existed || is_repeated).collect())

@@ -343,7 +343,21 @@ impl InboxStore {
         version: SessionVersion,
         filters: Vec<SubscriptionFilter>,
     ) -> Result<Vec<bool>, InboxError> {
-        self.dispatch(filters, |filters| self.range_of(inbox).unsubscribe(version, filters)).await
+        self.dispatch(filters, |filters| self.range_of(inbox).unsubscribe(version, filters, false)).await
+    }
+
+    /// Like [`Self::unsubscribe`], for subscriptions that are denied. Their messages that are still in flight get the
+    /// outcome [`InsertOutcome::NoInbox`], unless a node runs release 0.3.0.
+    ///
+    /// # Errors
+    /// As [`Self::unsubscribe`].
+    pub async fn withdraw(
+        &self,
+        inbox: &ClientKey,
+        version: SessionVersion,
+        filters: Vec<SubscriptionFilter>,
+    ) -> Result<Vec<bool>, InboxError> {
+        self.dispatch(filters, |filters| self.range_of(inbox).unsubscribe(version, filters, true)).await
     }
 
     /// Queues a message for persistent sessions. Returns an outcome for each receiver, in any order. Without receivers,

@@ -1,8 +1,8 @@
 //! Records which shared subscriptions have chosen a persistent session for a message, so that other members of exactly
 //! these get the message if the session does not.
 
-use base_types::SharedFilter;
 use base_types::wire::{Reader, WireError, put_varint};
+use base_types::{SharedFilter, SubscriptionFilter, TopicName};
 use bytes::BufMut;
 use std::sync::Arc;
 
@@ -59,6 +59,16 @@ impl Groups {
     #[must_use]
     pub fn ids(&self) -> &[GroupId] {
         self.ids.as_deref().map(Vec::as_slice).unwrap_or_default()
+    }
+
+    /// Returns whether a subscription can be the reason why a message with this list is queued. A shared one must have
+    /// chosen the session, if that is recorded.
+    #[must_use]
+    pub fn fits(&self, filter: &SubscriptionFilter, topic: &TopicName) -> bool {
+        match filter {
+            SubscriptionFilter::Shared(shared) if self.is_recorded => self.ids().contains(&GroupId::of(shared)),
+            _ => filter.stream().is_none() && filter.topic_filter().matches(topic),
+        }
     }
 
     /// Adds the shared subscriptions of another list.

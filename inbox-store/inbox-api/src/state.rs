@@ -351,7 +351,7 @@ pub enum InsertOutcome {
     Stored,
     /// A message was dropped: either this one, or an older one that made room for it. The cause says which.
     Dropped(DropCause),
-    /// The session does not exist any more. The subscription route that led to it is outdated.
+    /// The session does not exist any more, or its subscription was withdrawn. The route that led to it is outdated.
     NoInbox,
     /// The message is a repetition: it was queued before. Nothing was changed.
     Repeated,

@@ -23,6 +23,7 @@ const HANDS_ON: u8 = 0b1000;
 const ROLLBACK: u8 = 0b1_0000;
 const WAS_CHOSEN: u8 = 0b10_0000;
 const PAUSED: u8 = 0b100_0000;
+const WITHDRAWN: u8 = 0b1000_0000;
 /// Position of [`SessionRules`] in a byte whose lower bits have another field. Before log format 5, they are 0.
 const RULES_SHIFT: u8 = 4;
 
@@ -48,6 +49,8 @@ pub(crate) struct InboxRecord {
     /// See [`crate::ImportedState::is_paused`].
     pub(crate) is_paused: bool,
     pub(crate) rollback: Option<Box<Rollback>>,
+    /// Time of the last [`InboxStore::withdraw`](crate::InboxStore::withdraw).
+    pub(crate) withdrawn_at: Option<WallMs>,
 }
 
 /// Packet ids that a client may hold for QoS 2 messages that its session has dropped, or has lost in a restore, an
@@ -185,7 +188,8 @@ pub(crate) fn encode(record: &InboxRecord) -> Vec<u8> {
     let was_chosen = if record.was_chosen { WAS_CHOSEN } else { 0 };
     let will = if record.will_delay.is_some() { WILL } else { 0 };
     let paused = if record.is_paused { PAUSED } else { 0 };
-    out.put_u8(attached | will | since | hands_on | rollback | was_chosen | paused);
+    let withdrawn = if record.withdrawn_at.is_some() { WITHDRAWN } else { 0 };
+    out.put_u8(attached | will | since | hands_on | rollback | was_chosen | paused | withdrawn);
     match record.holder {
         Holder::Attached(run) => {
             out.put_u64(run.node.0);
@@ -204,6 +208,9 @@ pub(crate) fn encode(record: &InboxRecord) -> Vec<u8> {
             put_varint(&mut out, number);
         }
         out.put_u8(rollback.unanswered);
+    }
+    if let Some(at) = record.withdrawn_at {
+        put_varint(&mut out, at.0);
     }
     out
 }
@@ -236,6 +243,7 @@ pub(crate) fn decode(value: Bytes) -> Result<InboxRecord, WireError> {
             unanswered: r.u8()?,
         })),
     };
+    let withdrawn_at = if flags & WITHDRAWN == 0 { None } else { Some(WallMs(r.varint()?)) };
     r.finish()?;
     let hands_on = flags & HANDS_ON != 0;
     Ok(InboxRecord {
@@ -252,6 +260,7 @@ pub(crate) fn decode(value: Bytes) -> Result<InboxRecord, WireError> {
         was_chosen: flags & WAS_CHOSEN != 0,
         is_paused: flags & PAUSED != 0,
         rollback,
+        withdrawn_at,
     })
 }
 
@@ -276,6 +285,7 @@ mod tests {
             expiry_secs in any::<u32>(),
             (will_delay, since, hands_on, was_chosen, is_paused) in any::<(Option<u32>, u64, bool, bool, bool)>(),
             rollback in any::<Option<(u64, u64, u64, u64, u8)>>(),
+            withdrawn_at in any::<Option<u64>>(),
         ) -> InboxRecord {
             InboxRecord {
                 version: SessionVersion { incarnation, attach },
@@ -297,6 +307,7 @@ mod tests {
                 rollback: rollback.map(|(recovered_at, start, end, forgotten_upto, unanswered)| {
                     Box::new(Rollback { recovered_at, unfreed: start..end, forgotten_upto, unanswered })
                 }),
+                withdrawn_at: withdrawn_at.map(WallMs),
             }
         }
     }

@@ -221,6 +221,7 @@ impl State {
             was_chosen: false,
             is_paused: from.is_paused,
             rollback: None,
+            withdrawn_at: None,
         };
         if let Some(at) = record.expires_at() {
             self.set_timer(at, Timer::Expire(version.incarnation));

@@ -109,6 +109,7 @@ impl State {
             was_chosen: before.is_some_and(|before| before.was_chosen),
             is_paused: false,
             rollback: before.and_then(|before| before.rollback.clone()),
+            withdrawn_at: before.and_then(|before| before.withdrawn_at),
         };
         let is_recovered = before.is_some_and(|before| (RESTORED..=recovered_at).contains(&before.since));
         let is_rolled_back = is_recovered || before.is_some_and(|before| before.since == RESTORED);

@@ -41,8 +41,13 @@ impl State {
             CommandOrigin::Will(version, span) => return self.insert_will(cx, insert, version, span, space),
             CommandOrigin::Left { giver, .. } if self.is_fenced(giver) => return Ok(reply::fenced()),
             CommandOrigin::Left { giver, seq } => {
-                let is_there = |receiver: &Receiver| self.inboxes.contains_key(&receiver.incarnation);
-                if !insert.receivers.is_empty() && !insert.receivers.iter().any(is_there) {
+                let mut is_there = insert.receivers.is_empty();
+                for receiver in &insert.receivers {
+                    if let Some(inbox) = self.inboxes.get(&receiver.incarnation) {
+                        is_there |= !inbox.is_withdrawn(cx, insert, receiver, space)?;
+                    }
+                }
+                if !is_there {
                     // None of the receivers exists, so keep the entry for another receiver.
                     return Ok(reply::outcomes(&vec![InsertOutcome::NoInbox; insert.receivers.len()]));
                 }
@@ -95,7 +100,12 @@ impl State {
             }
             let inherited = self.inherited_recovery().filter(|_| receiver.qos == QoS::ExactlyOnce);
             let recovered_at = insert.context.recovered_at.map(|at| self.last_loss(at)).max(inherited);
-            let found = self.inboxes.get_mut(&receiver.incarnation);
+            let mut found = self.inboxes.get_mut(&receiver.incarnation);
+            if let Some(inbox) = &found
+                && inbox.is_withdrawn(cx, insert, receiver, space)?
+            {
+                found = None;
+            }
             let Some(inbox) = found.filter(|i| i.tag == receiver.tag && i.id.tenant == insert.tenant) else {
                 outcomes.push(InsertOutcome::NoInbox);
                 continue;

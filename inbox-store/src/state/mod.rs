@@ -19,6 +19,7 @@ mod rollback;
 mod sources;
 mod spreading;
 mod subscribe;
+mod withdrawal;
 
 #[cfg(test)]
 mod state_test;
@@ -228,7 +229,9 @@ impl State {
                 self.retained_page(cx, version, (&filter, &due), is_retry, &inserts, space)
             }
             Command::BeginUnsubscribe { version, filters } => self.begin_unsubscribe(version, &filters, space),
-            Command::Unsubscribe { version, filters } => self.unsubscribe(version, &filters, space),
+            Command::Unsubscribe { version, filters, is_withdrawal } => {
+                self.unsubscribe(version, &filters, is_withdrawal.then_some(cx.stamped), space)
+            }
             Command::DetachRuns { current, from, max, defer_secs } => {
                 let fate = defer_secs.map_or(inbox_api::WillFate::Publish, |secs| inbox_api::WillFate::Defer { secs });
                 self.detach_runs(cx, current, (from, max), fate, space)

@@ -7,7 +7,7 @@ use crate::ledger::TenantUsage;
 use crate::schema::subscription::{self, Due, Stored};
 use crate::{corrupt, reply};
 use base_kv_api::{ApplyCx, KvError, KvSpace};
-use base_types::{SubscriptionFilter, SubscriptionOptions};
+use base_types::{SubscriptionFilter, SubscriptionOptions, WallMs};
 use bytes::Bytes;
 use inbox_api::{SessionVersion, SubscriptionCount};
 
@@ -123,6 +123,7 @@ impl State {
         &mut self,
         version: SessionVersion,
         filters: &[SubscriptionFilter],
+        withdrawn_at: Option<WallMs>,
         space: &mut dyn KvSpace,
     ) -> Result<Bytes, KvError> {
         let mut has_begun = false;
@@ -132,6 +133,10 @@ impl State {
         }
         let inbox = if has_begun { self.last_owned(version) } else { self.owned(version) };
         let Some(inbox) = inbox else { return Ok(reply::fenced()) };
+        if withdrawn_at.is_some() {
+            inbox.record.withdrawn_at = withdrawn_at;
+            inbox.save_record(space);
+        }
         let before = inbox.subscriptions;
         let mut existed = Vec::with_capacity(filters.len());
         for filter in filters {

@@ -12,7 +12,7 @@ use crate::records::refusals::Reason;
 use base_kv_api::RangeId;
 use base_types::{ClientKey, QoS, SubscriptionFilter, SubscriptionOptions, TopicName};
 use futures_util::{StreamExt, stream};
-use inbox_api::{Attached, Commit, Entry, Giver, GroupId, InboxError, PACKET_IDS, SessionVersion, WillFate};
+use inbox_api::{Attached, Commit, Entry, Giver, InboxError, PACKET_IDS, SessionVersion, WillFate};
 use mqtt_auth::{Action, Answers, Principal, Ruling};
 use mqtt_codec::ReasonCode;
 use mqtt_session::{Event, SubscribeEntry};
@@ -393,8 +393,8 @@ impl Withdrawal<'_> {
         // The subscriptions stay until their messages are gone, so that the next review finds them after a failure.
         let drop_messages = async { self.drop_messages(checked, abandoned).await.map(|next| checked = next) };
         let routes = SessionRoutes { node, id, version, lineage };
-        routes.unsubscribe_after(&self.denied, drop_messages).await.map_err(|error| error.cause)?;
-        // A restore may have added messages for them meanwhile.
+        routes.withdraw_after(&self.denied, drop_messages).await.map_err(|error| error.cause)?;
+        // A restore or a late insert may have added messages for them meanwhile.
         self.drop_messages(checked, abandoned).await.map(drop)
     }
 
@@ -442,16 +442,6 @@ impl Withdrawal<'_> {
 
 fn any_matches(filters: &[SubscriptionFilter], topic: &TopicName) -> bool {
     filters.iter().filter(|filter| filter.stream().is_none()).any(|filter| filter.topic_filter().matches(topic))
-}
-
-/// Returns whether a subscription can be the reason for a queued message. A shared one must have chosen the session.
-fn may_have_queued(filter: &SubscriptionFilter, entry: &Entry) -> bool {
-    match filter {
-        SubscriptionFilter::Shared(shared) if entry.groups.is_recorded() => {
-            entry.groups.ids().contains(&GroupId::of(shared))
-        }
-        _ => any_matches(std::slice::from_ref(filter), &entry.message.topic),
-    }
 }
 
 #[cfg(test)]
@@ -584,6 +574,42 @@ mod tests {
         assert_eq!((node.inbox.stats().subscriptions.all, node.dist.route_count()), (1, 1));
         assert_eq!(node.metrics.node().dropped.get(counters::NOT_AUTHORIZED), 1);
         assert_eq!(cluster.connect(0, persistent(Version::V5, "device")).await.payload().await, "open");
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_message_that_arrives_after_the_withdrawal_of_its_subscription_is_not_queued() {
+        for filter in ["secret", "$share/group/secret"] {
+            let (cluster, policy) = start().await;
+            let inboxes = &cluster.members[0].to_inboxes;
+            subscribe_and_leave(&cluster, "device", &[filter, "open"]).await;
+            let mut publisher = cluster.connect(0, clean(Version::V5, "writer")).await;
+            inboxes.doom("in flight", Fate::Late);
+            publisher.send(Packet::Publish(publish("secret", "in flight", QoS::AtLeastOnce, 1))).await;
+            until("the message is routed", || inboxes.has_come()).await;
+            subscribe_and_leave(&cluster, "other", &[filter]).await;
+            policy.denies.store(true, Ordering::Relaxed);
+            cluster.connect(0, persistent(Version::V5, "device")).await.closed().await;
+            policy.denies.store(false, Ordering::Relaxed);
+            inboxes.release().await;
+            assert!(matches!(publisher.answer().await, Some(Packet::PubAck(_))));
+            publish_all(&cluster, &["open", "secret"]).await;
+            assert_eq!(cluster.connect(0, persistent(Version::V5, "device")).await.payload().await, "open");
+            let first = cluster.connect(0, persistent(Version::V5, "other")).await.payload().await;
+            assert_eq!(first, if filter == "secret" { "secret" } else { "in flight" });
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_withdrawal_during_an_upgrade_passes_no_job_to_its_own_session() {
+        let (cluster, policy) = start().await;
+        cluster.members[0].to_inboxes.is_mixed.store(true, Ordering::Relaxed);
+        subscribe_and_leave(&cluster, "device", &["$share/group/secret"]).await;
+        subscribe_and_leave(&cluster, "other", &["$share/group/secret"]).await;
+        publish_all(&cluster, &["secret", "secret"]).await;
+        policy.denies.store(true, Ordering::Relaxed);
+        cluster.connect(0, persistent(Version::V5, "device")).await.closed().await;
+        let queued = |id| cluster.members[0].node.inbox.view(&key(id), 0, 0).unwrap().unwrap().summary.messages;
+        assert_eq!(["device", "other"].map(queued), [0, 2]);
     }
 
     #[tokio::test]

@@ -69,14 +69,27 @@ impl SessionRoutes<'_> {
     /// # Errors
     /// Fails if the connection has lost its session, or if a store is unavailable.
     pub async fn unsubscribe(&self, filters: &[SubscriptionFilter]) -> Result<Vec<bool>, NotRemoved> {
-        self.unsubscribe_after(filters, async { Ok(()) }).await
+        self.remove_around(filters, self.node.inbox.unsubscribe(self.id, self.version, filters.to_vec())).await
     }
 
-    /// Like [`Self::unsubscribe`], but runs `step` just before the subscriptions are removed.
-    pub(crate) async fn unsubscribe_after(
+    /// Like [`Self::unsubscribe`], for denied subscriptions. Runs `step` just before they are removed.
+    pub(crate) async fn withdraw_after(
         &self,
         filters: &[SubscriptionFilter],
         step: impl Future<Output = Result<(), InboxError>>,
+    ) -> Result<Vec<bool>, NotRemoved> {
+        let withdraw = async {
+            step.await?;
+            self.node.inbox.withdraw(self.id, self.version, filters.to_vec()).await
+        };
+        self.remove_around(filters, withdraw).await
+    }
+
+    /// Removes the routes of subscriptions before and after `unsubscribe`, which removes the subscriptions themselves.
+    async fn remove_around(
+        &self,
+        filters: &[SubscriptionFilter],
+        unsubscribe: impl Future<Output = Result<Vec<bool>, InboxError>>,
     ) -> Result<Vec<bool>, NotRemoved> {
         let Self { node, id, version, .. } = *self;
         let is_marked = node.inbox.begin_unsubscribe(id, version, filters).await;
@@ -86,8 +99,7 @@ impl SessionRoutes<'_> {
             if is_marked {
                 self.remove(filters).await?;
             }
-            step.await?;
-            let existed = node.inbox.unsubscribe(id, version, filters.to_vec()).await?;
+            let existed = unsubscribe.await?;
             // A restore may have added the routes again meanwhile.
             self.remove(filters).await.map(|()| existed)
         };

@@ -1,4 +1,5 @@
-//! Chooses another member of a shared subscription if the session of the chosen one ends before the message is queued.
+//! Chooses another member of a shared subscription if the session of the chosen one ends, or loses the subscription,
+//! before the message is queued.
 
 use super::Picked;
 use super::handover::TRIES;
@@ -30,7 +31,7 @@ impl Node {
         })
     }
 
-    /// Replaces the chosen members that are among the `missed` receivers whose session did not exist.
+    /// Replaces the chosen members that are among the `missed` receivers whose session or subscription did not exist.
     async fn replace_ended(
         self: &Arc<Self>,
         insert: &Insert,
@@ -39,10 +40,21 @@ impl Node {
     ) -> Result<(), InboxError> {
         let Insert { tenant, message, receivers, .. } = insert;
         self.inbox.linearize().await.map_err(|_| InboxError::Unknown)?;
-        let has_ended = |it: &&InboxReceiver| {
-            !self.inbox.may_live(&ClientKey { tenant: tenant.clone(), client: it.client.clone() }, it.incarnation)
-        };
-        let ended: Vec<_> = receivers.iter().filter(has_ended).collect();
+        let key = |it: &InboxReceiver| ClientKey { tenant: tenant.clone(), client: it.client.clone() };
+        let (living, mut ended): (Vec<_>, Vec<_>) =
+            receivers.iter().partition(|it| self.inbox.may_live(&key(it), it.incarnation));
+        if ended.len() < missed {
+            for receiver in living {
+                let subscriptions = self.inbox.subscriptions_of(&key(receiver), receiver.incarnation).await?;
+                if !subscriptions.iter().any(|(filter, _)| receiver.groups.fits(filter, &message.topic)) {
+                    ended.push(receiver);
+                }
+            }
+            // Otherwise the route of a withdrawn subscription could make this node choose the same member again.
+            if !self.dist.catch_up().await {
+                return Err(InboxError::Unknown);
+            }
+        }
         // If more sessions have ended by now, the member may have got the message, and passes it on itself.
         let risks_duplicate = message.qos == QoS::ExactlyOnce && ended.len() > missed;
         let groups: Vec<GroupId> = ended.iter().flat_map(|it| it.groups.ids()).copied().collect();
