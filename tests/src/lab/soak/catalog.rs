@@ -298,7 +298,7 @@ pub(super) static KINDS: &[Kind] = &[
         denied_wills::play,
         &[("by", &["rules", "disconnect", "ban", "listener", "certificate"])],
     ),
-    action("remove-worker", Access, revocations::remove_worker, &[]),
+    action("remove-worker", Access, revocations::remove_worker, &[("by", &["user", "session-end"])]),
     action(
         "deny-worker",
         Access,

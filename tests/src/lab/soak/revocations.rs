@@ -361,6 +361,9 @@ fn restore_denied_queue(site: &mut Site<'_>) -> io::Result<()> {
 pub(super) fn remove_worker(site: &mut Site<'_>) -> io::Result<()> {
     const USERS: [&str; 4] = ["first", "second", "third", "fourth"];
     const GROUP: &str = "$share/group/jobs";
+    if site.step.is("by", "session-end") {
+        return site.without_fault(end_workers);
+    }
     site.without_fault(|site| {
         let (tenant, nodes) = (site.fresh_name(), [site.draw_working()?, site.draw_working()?]);
         let ([here, there], api) = (nodes.map(|node| site.cluster.mqtt(node)), site.cluster.api(nodes[0]));
@@ -382,6 +385,35 @@ pub(super) fn remove_worker(site: &mut Site<'_>) -> io::Result<()> {
         require_jobs(site, last, jobs, "removed")?;
         site.insist(&["tenant", "delete", &tenant, "--yes"])
     })
+}
+
+/// Lets workers join a group and end their sessions in one write, and connect again without subscriptions. The
+/// remaining worker must get all jobs.
+fn end_workers(site: &mut Site<'_>) -> io::Result<()> {
+    /// DISCONNECT with a Session Expiry Interval of 0.
+    const END: [u8; 9] = [0xe0, 7, 0, 5, 0x11, 0, 0, 0, 0];
+    let (tenant, node) = (site.fresh_name(), site.draw_working()?);
+    let mqtt = site.cluster.mqtt(node);
+    let mut successors = Vec::new();
+    for user in ["first", "second", "third", "fourth"] {
+        let mut packets = Vec::new();
+        wire::subscribe(&mut packets, Level::V5, 1, &[("$share/group/jobs", 0)]);
+        packets.extend(END);
+        let mut worker = connect(site, mqtt, &tenant, Connect::persistent(Level::V5, user))?;
+        worker.send(&packets)?;
+        site.beside_clients(TIMEOUT, move || drop(worker.message()))?;
+        successors.push(connect(site, mqtt, &tenant, Connect::clean(Level::V5, user))?);
+    }
+    let mut last = connect(site, mqtt, &tenant, Connect::persistent(Level::V5, "last"))?;
+    subscribe(&mut last, "$share/group/jobs")?;
+    let mut writer = connect(site, mqtt, &tenant, Connect::clean(Level::V5, "writer"))?;
+    let jobs = site.beside_clients(TIMEOUT, move || {
+        let has_begun = Cell::new(false);
+        send_jobs(&mut writer, || has_begun.replace(true))
+    })??;
+    require_jobs(site, last, jobs, "departed")?;
+    drop(successors);
+    site.insist(&["tenant", "delete", &tenant, "--yes"])
 }
 
 /// Denies the jobs to a persistent worker, and to a clean one at another node. The third worker must get them all. If
@@ -451,7 +483,8 @@ fn send_jobs(writer: &mut Client, is_done: impl Fn() -> bool) -> io::Result<Hash
         writer.send(&burst)?;
         writer.wait("an acknowledgement", |incoming| {
             if let Incoming::Ack(AckKind::PubAck, packet_id, code) = incoming {
-                accepted.extend((*code == 0).then(|| packet_id.to_string()));
+                // A job that has found no subscriber counts too, because its group always has a worker.
+                accepted.extend(matches!(code, 0 | 0x10).then(|| packet_id.to_string()));
                 open -= 1;
             }
             (open == 0).then_some(())
