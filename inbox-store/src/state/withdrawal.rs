@@ -26,7 +26,7 @@ impl Inbox {
         let Ok(message) = Message::decode(insert.body.clone()) else { return Ok(false) };
         let (all, mut is_wanted) = (all_below(KeyKind::Subscription, receiver.incarnation), Ok(false));
         keys.scan(&all.start..&all.end, &mut |key, _| {
-            is_wanted = subscription::decode_key(key).map(|filter| receiver.groups.fits(&filter, &message.topic));
+            is_wanted = subscription::decode_key(key).map(|filter| receiver.groups.fits(&filter, &message));
             if is_wanted == Ok(false) { Visit::More } else { Visit::Enough }
         })?;
         Ok(!is_wanted.map_err(corrupt("read a subscription"))?)

@@ -420,7 +420,7 @@ impl Withdrawal<'_> {
             from = last.seq + 1;
             entries.retain(|entry| {
                 any_matches(denied, &entry.message.topic)
-                    && !kept.iter().any(|it| entry.groups.fits(it, &entry.message.topic))
+                    && !kept.iter().any(|it| entry.groups.fits(it, &entry.message))
             });
             let (passings, lost): (Vec<_>, Vec<u64>) =
                 entries.iter().map(|entry| member.pass_on_withdrawn(node, entry, sent_upto(entry))).unzip();
@@ -610,6 +610,20 @@ mod tests {
         cluster.connect(0, persistent(Version::V5, "device")).await.closed().await;
         let queued = |id| cluster.members[0].node.inbox.view(&key(id), 0, 0).unwrap().unwrap().summary.messages;
         assert_eq!(["device", "other"].map(queued), [0, 2]);
+    }
+
+    #[tokio::test]
+    async fn a_remaining_shared_subscription_gets_queued_qos_0_messages_after_a_withdrawal() {
+        let (cluster, policy) = start().await;
+        subscribe_and_leave(&cluster, "device", &["secret", "$share/group/jobs"]).await;
+        policy.denies.store(true, Ordering::Relaxed);
+        cluster.connect(0, persistent(Version::V5, "device")).await.closed().await;
+        let mut device = cluster.connect(0, persistent(Version::V5, "device")).await;
+        let mut publisher = cluster.connect(0, clean(Version::V5, "publisher")).await;
+        let retained = mqtt_codec::Publish { retain: true, ..publish("jobs", "retained", QoS::AtMostOnce, 0) };
+        publisher.send(Packet::Publish(retained)).await;
+        publisher.publish(publish("jobs", "next", QoS::AtLeastOnce, 1)).await;
+        assert_eq!(device.payload().await, "retained");
     }
 
     #[tokio::test]

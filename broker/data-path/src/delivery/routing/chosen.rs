@@ -46,7 +46,7 @@ impl Node {
         if ended.len() < missed {
             for receiver in living {
                 let subscriptions = self.inbox.subscriptions_of(&key(receiver), receiver.incarnation).await?;
-                if !subscriptions.iter().any(|(filter, _)| receiver.groups.fits(filter, &message.topic)) {
+                if !subscriptions.iter().any(|(filter, _)| receiver.groups.fits(filter, message)) {
                     ended.push(receiver);
                 }
             }
