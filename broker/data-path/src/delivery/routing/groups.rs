@@ -60,11 +60,13 @@ impl Node {
         // If all members are locked out, one of them keeps the message until it may connect again. If this node
         // denies it to all of them, their own nodes may have other rules.
         let pick_banned = || {
-            let allowed = group
-                .inboxes
-                .iter()
-                .filter(lives)
-                .filter(|it| self.may_receive(tenant, &it.client, it.incarnation, &message.topic));
+            let allowed = group.inboxes.iter().filter(lives);
+            let allowed = allowed.filter(|it| self.may_receive(tenant, &it.client, it.incarnation, &message.topic));
+            // An offline member with QoS 0 has no queue, and a revoked one passes the message on only when it returns.
+            let rank =
+                |it: &InboxMatch| (it.options.qos > QoS::AtMostOnce, !self.is_revoked_member(tenant, it, shared));
+            let best = allowed.clone().map(rank).max();
+            let allowed = allowed.filter(|it| Some(rank(it)) == best);
             let denied = group.inboxes.iter().filter(|_| self.access.rules_differ()).filter(lives);
             self.pick_ordered(allowed, publisher_of(message), &[], || None)
                 .or_else(|| self.pick_ordered(denied, publisher_of(message), &[], || None))
@@ -94,9 +96,8 @@ impl Node {
             }
         }
         let (earlier, from) = away.split_at(turn % away.len().max(1));
-        let allowed = || from.iter().chain(earlier).copied().filter(may_receive);
-        // An offline member with QoS 0 has no queue for the message.
-        let member = allowed().find(|member| member.options.qos > QoS::AtMostOnce).or_else(|| allowed().next());
+        let member =
+            from.iter().chain(earlier).copied().filter(|it| it.options.qos > QoS::AtMostOnce).find(may_receive);
         member.cloned().map(Picked::Inbox).or_else(pick_banned)
     }
 
