@@ -124,6 +124,18 @@ impl RouteIndex {
         }
     }
 
+    /// See [`DistWorker::leads_to`](crate::DistWorker::leads_to).
+    pub(crate) fn leads_to(&self, topic: &TopicName, id: &ClientKey, incarnation: u64) -> bool {
+        let state = self.state.read().unwrap_or_else(PoisonError::into_inner);
+        let mut found = false;
+        if let Some(Tenant { filters, clients }) = state.tenants.get(&id.tenant)
+            && let Some(client) = clients.find(&id.client)
+        {
+            filters.for_each_match(topic.as_str(), |routes| found |= routes.has_session((incarnation, client)));
+        }
+        found
+    }
+
     /// See [`DistWorker::has_newer_connection`](crate::DistWorker::has_newer_connection).
     pub(crate) fn has_newer_connection(&self, id: &ClientKey, than: ConnectionOrder) -> bool {
         let state = self.state.read().unwrap_or_else(PoisonError::into_inner);

@@ -388,6 +388,12 @@ impl DistWorker {
         self.index.runs()
     }
 
+    /// Returns whether a route leads from a topic to the persistent session with this number. Reads only local memory,
+    /// and doesn't visit the other receivers.
+    pub fn leads_to(&self, topic: &TopicName, id: &ClientKey, incarnation: u64) -> bool {
+        self.index.leads_to(topic, id, incarnation)
+    }
+
     /// Returns whether a newer connection of a client than this one has set a route to its persistent session. Reads
     /// only local memory.
     pub fn has_newer_connection(&self, id: &ClientKey, than: ConnectionOrder) -> bool {

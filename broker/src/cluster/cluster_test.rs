@@ -257,6 +257,9 @@ async fn routes_of_an_ended_session_deliver_nothing_to_the_next_session_of_the_c
         let options = SubscriptionOptions { qos: QoS::AtLeastOnce, ..SubscriptionOptions::default() };
         Route::to_inbox(id.clone(), ConnectionOrder { incarnation, number: 1 }, filter, options)
     };
+    // A QoS 0 message needs a subscription too, but must find the session by the routes below.
+    client.subscribe("+/b", QoS::AtLeastOnce).await;
+    node.dist.remove(vec![route("+/b", new).of_any_owner()]).await.unwrap();
     let mut publisher = cluster.connect(0, clean(Version::V5, "publisher")).await;
     // One route of the ended session lies between two of the new one, in whatever order they are found.
     for (topic, stale) in [("0/b", "#"), ("1/b", "+"), ("2/b", "b"), ("3/b", "+/#")] {

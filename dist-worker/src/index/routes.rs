@@ -55,6 +55,12 @@ impl Routes {
         }
     }
 
+    /// Returns whether a persistent session is among the receivers, alone or in a group.
+    pub(crate) fn has_session(&self, place: Place) -> bool {
+        let mut groups = self.more.iter().flat_map(|more| more.groups.values());
+        self.inboxes.contains(place) || groups.any(|group| group.inboxes.contains(place))
+    }
+
     pub(crate) fn add(&mut self, route: &Route, clients: &mut Clients) {
         match (&route.filter, &route.receiver) {
             (_, Receiver::Stream(stream)) => {
@@ -218,6 +224,14 @@ impl Inbox {
 }
 
 impl Inboxes {
+    fn contains(&self, place: Place) -> bool {
+        match self {
+            Self::None => false,
+            Self::One(inbox) => inbox.place() == place,
+            Self::Many(inboxes) => inboxes.contains_key(&place),
+        }
+    }
+
     fn for_each(&self, mut visit: impl FnMut(&Inbox)) {
         match self {
             Self::None => {}

@@ -418,10 +418,9 @@ impl Node {
             if path.queued && overtakes && self.is_connected(tenant, &id.client) {
                 return true;
             }
-            let (qos, retain, identifiers) =
-                (receiver.qos, receiver.retain, receiver.subscription_identifiers[..].into());
+            let (retain, identifiers) = (receiver.retain, receiver.subscription_identifiers[..].into());
             if let Some(session) = self.registry.find(&id) {
-                into.live.push(Target { session, qos, retain, identifiers, group: None });
+                into.live.push(Target::by_client_id(session, retain, identifiers));
             } else if let Some(run) = self.inbox.holder(&id).filter(|run| self.other_nodes.is_alive(*run)) {
                 into.nodes.push((run.node, BatchTarget::Client { client: id.client, retain, identifiers }));
             } else {

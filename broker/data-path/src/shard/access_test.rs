@@ -1,6 +1,7 @@
 //! Tests of bans and ACL rules that change while clients have sessions.
 
 use super::detach_test::with_will;
+use crate::delivery::batch::BatchTarget;
 use crate::records::counters;
 use crate::testing::{Cluster, Device, Fate, Member, clean, persistent, publish, until};
 use async_trait::async_trait;
@@ -65,6 +66,55 @@ async fn an_offline_member_whose_subscription_is_revoked_gets_no_more_jobs() {
     let mut worker = cluster.connect(0, persistent(Version::V5, "worker")).await;
     for id in publishers {
         assert_eq!(worker.payload().await, id);
+    }
+}
+
+#[tokio::test]
+async fn a_node_with_stale_routes_reaches_a_session_only_through_its_current_subscriptions() {
+    const MANY: [&str; 17] = ["a", "b", "c", "d", "e", "f", "g", "h", "i", "j", "k", "l", "m", "n", "o", "p", "q"];
+    for others in [&MANY[..1], &MANY] {
+        let cluster = Cluster::start(2).await;
+        let mut device = cluster.connect(1, persistent(Version::V5, "device")).await;
+        device.subscribe_all(others.iter().copied().chain(["open/+", "$share/g/jobs/#"]), QoS::AtMostOnce).await;
+        let (stale, tenant) = (&cluster.members[0].node, TenantId::default());
+        let client = ClientId::new("device").unwrap();
+        let target = BatchTarget::Client { client, retain: false, identifiers: Default::default() };
+        for topic in ["secret", "open/1", "jobs/1"] {
+            let message = Message {
+                topic: TopicName::new(topic).unwrap(),
+                payload: topic.into(),
+                qos: QoS::AtMostOnce,
+                retain: false,
+                properties: bytes::Bytes::new(),
+                expires_at: None,
+                publisher: None,
+            };
+            stale.send_to_node(cluster.members[1].node.run.node, &tenant, &target, &message, &[]);
+        }
+        assert_eq!([device.payload().await, device.payload().await], ["open/1", "jobs/1"]);
+    }
+}
+
+#[tokio::test]
+async fn a_banned_member_with_a_queue_gets_the_jobs_before_one_that_is_revoked_or_has_none() {
+    for (qos, denied) in [(QoS::AtLeastOnce, "jobs/#"), (QoS::AtMostOnce, "other")] {
+        let cluster = Cluster::start(1).await;
+        for (id, qos) in [("first", qos), ("banned", QoS::AtLeastOnce)] {
+            let mut member = cluster.connect(0, persistent(Version::V5, id)).await;
+            member.subscribe("$share/g/jobs/#", qos).await;
+            member.send(Packet::Disconnect(Default::default())).await;
+            member.closed().await;
+        }
+        let node = &cluster.members[0].node;
+        until("the members are offline", || node.inbox.holders().is_empty()).await;
+        let deny = format!("{{deny: subscribe, clients: first, topics: '{denied}', exact: true}}");
+        set_rules(&cluster, &format!("rules: [{deny}, {{allow: all, topics: '#'}}]"));
+        node.bans.set(&TenantId::default(), BanKind::Client, "banned", Some(WallMs(u64::MAX)));
+        for id in ["a", "b", "c", "d", "e", "f", "g", "h"] {
+            cluster.connect(0, clean(Version::V5, id)).await.publish(publish("jobs/1", id, QoS::AtLeastOnce, 1)).await;
+        }
+        let id = ClientKey { tenant: TenantId::default(), client: ClientId::new("banned").unwrap() };
+        assert_eq!(node.inbox.view(&id, 0, 0).unwrap().unwrap().summary.messages, 8);
     }
 }
 

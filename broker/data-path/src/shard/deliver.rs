@@ -8,7 +8,7 @@ use crate::delivery::live::Target;
 use crate::delivery::mailbox::{Authorize, ShardCommand};
 use crate::machine::output::OutputShare;
 use crate::records::counters;
-use base_types::{Message, PacketId, QoS, WallMs};
+use base_types::{Message, PacketId, QoS, TopicName, WallMs, filter_matches};
 use bytes::{Bytes, BytesMut};
 use mqtt_codec::{PublishParts, Version};
 use mqtt_session::{Alias, Delivery, Event, queued_memory};
@@ -19,6 +19,15 @@ use std::sync::Arc;
 /// Number of bytes of a payload that are copied at once. For more, glibc uses `rep movsb`, which is slow on AMD CPUs
 /// unless the source and the destination happen to be aligned alike.
 const COPY_STEP: usize = 2048;
+
+/// Number of topic filters up to which comparing each with a topic is faster than a search in the routes.
+const COMPARED_MAX: usize = 16;
+
+/// Returns the text of a subscription without `$share/GROUP/` or `$oshare/GROUP/`.
+fn without_share(text: &str) -> &str {
+    let shared = text.strip_prefix("$share/").or_else(|| text.strip_prefix("$oshare/"));
+    shared.and_then(|rest| rest.split_once('/')).map_or(text, |(_, filter)| filter)
+}
 
 /// Encoded forms of one message that its receivers share.
 pub(super) struct Frames {
@@ -140,6 +149,9 @@ impl Shard {
         if conn_ref.identity.is_of_other_generation() {
             return self.count_dropped(counters::TENANT_DISABLED, 1);
         }
+        if target.is_by_client_id && !self.is_subscribed(&conn_ref, &message.topic) {
+            return self.count_dropped(counters::OFFLINE, 1);
+        }
         if !conn_ref.identity.may_receive(&self.node.access, &message.topic) {
             // A member of a shared subscription may have lost its access since it was chosen.
             let (group, generation) = (target.group.as_deref(), conn_ref.identity.generation());
@@ -196,6 +208,15 @@ impl Shard {
             self.write(&mut conn_ref, at.now);
         }
         self.mark_dirty(conn, &mut conn_ref);
+    }
+
+    /// Returns whether the persistent session of a connection has a subscription that matches a topic.
+    fn is_subscribed(&self, conn: &Conn, topic: &TopicName) -> bool {
+        let filters = &conn.subscriptions.filters;
+        if filters.len() > COMPARED_MAX {
+            return conn.inbox().is_some_and(|(id, version)| self.node.dist.leads_to(topic, &id, version.incarnation));
+        }
+        conn.session.has_inbox() && filters.iter().any(|text| filter_matches(without_share(text), topic.as_str()))
     }
 
     /// Makes the queue of a clean session give up what exceeds its share of the node's memory.

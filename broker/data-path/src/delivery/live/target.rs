@@ -17,6 +17,9 @@ pub struct Target {
     pub(crate) identifiers: SmallVec<[u32; 1]>,
     /// Shared subscription that has chosen the session, and chooses another if it ends first. `None` with QoS 0.
     pub(crate) group: Option<Arc<(TenantId, SharedFilter)>>,
+    /// Whether the connection was found by the client id in a route. That route may belong to an earlier session, or to
+    /// a subscription that has ended.
+    pub(crate) is_by_client_id: bool,
 }
 
 // Most messages clone their targets, and `SmallVec` would use an iterator even for an empty list.
@@ -37,7 +40,13 @@ impl Target {
             retain: retain && options.retain_as_published,
             identifiers: options.identifier.into_iter().collect(),
             group: None,
+            is_by_client_id: false,
         }
+    }
+
+    /// Returns the target for a QoS 0 delivery to the connection of a persistent session.
+    pub(crate) fn by_client_id(session: SessionRef, retain: bool, identifiers: SmallVec<[u32; 1]>) -> Self {
+        Self { session, qos: QoS::AtMostOnce, retain, identifiers, group: None, is_by_client_id: true }
     }
 }
 

@@ -8,7 +8,7 @@ use crate::delivery::node::Node;
 use crate::records::counters;
 use base_rpc::{Handler, Reply};
 use base_types::wire::{WireError, put_varint};
-use base_types::{ClientKey, NodeRun, QoS};
+use base_types::{ClientKey, NodeRun};
 use bytes::{Bytes, BytesMut};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -113,9 +113,7 @@ impl OtherNodes {
                     },
                     BatchTarget::Client { client, retain, identifiers } => {
                         let session = node.registry.find(&ClientKey { tenant, client });
-                        let target =
-                            |session| Target { session, qos: QoS::AtMostOnce, retain, identifiers, group: None };
-                        match session.map(target) {
+                        match session.map(|session| Target::by_client_id(session, retain, identifiers)) {
                             Some(target) => targets.push(target),
                             None => node.metrics.node().dropped.inc(counters::OFFLINE),
                         }
