@@ -8,6 +8,7 @@ use crate::records::counters;
 use base_types::{ClientKey, Message, QoS, TenantId};
 use inbox_api::{GroupId, InboxError, InboxFuture, InboxReceiver, Insert, InsertOutcome, Origin};
 use std::sync::Arc;
+use stream_api::StreamId;
 
 impl Node {
     /// Queues a message. If the session of a chosen member has ended, the result waits until another member has it.
@@ -44,16 +45,18 @@ impl Node {
         let (living, mut ended): (Vec<_>, Vec<_>) =
             receivers.iter().partition(|it| self.inbox.may_live(&key(it), it.incarnation));
         if ended.len() < missed {
-            for receiver in living {
+            for receiver in living.into_iter().filter(|it| StreamId::split(it.incarnation).is_none()) {
                 let subscriptions = self.inbox.subscriptions_of(&key(receiver), receiver.incarnation).await?;
                 if !subscriptions.iter().any(|(filter, _)| receiver.groups.fits(filter, message)) {
                     ended.push(receiver);
                 }
             }
-            // Otherwise the route of a withdrawn subscription could make this node choose the same member again.
-            if !self.dist.catch_up().await {
-                return Err(InboxError::Unknown);
-            }
+            self.catch_up_with_members().await?;
+        }
+        // With several ranges, the retry of a QoS 2 message goes to the member that was chosen first. If that one is
+        // gone, nothing tells whether an earlier attempt has replaced it.
+        if message.qos == QoS::ExactlyOnce && self.inbox.is_spread() && ended.len() < missed {
+            self.metrics.node().dropped.add(counters::SESSION_ENDED, (missed - ended.len()) as u64);
         }
         // If more sessions have ended by now, the member may have got the message, and passes it on itself.
         let risks_duplicate = message.qos == QoS::ExactlyOnce && ended.len() > missed;
@@ -85,9 +88,16 @@ impl Node {
             if self.inbox.insert(insert_for(tenant, message, receiver)).await? != [InsertOutcome::NoInbox] {
                 return Ok(true);
             }
-            self.inbox.linearize().await.map_err(|_| InboxError::Unknown)?;
+            self.catch_up_with_members().await?;
         }
         Ok(false)
+    }
+
+    /// Waits until this node knows which members have lost their sessions or subscriptions, so that it doesn't choose
+    /// one of them again.
+    pub(super) async fn catch_up_with_members(&self) -> Result<(), InboxError> {
+        let (sessions, has_routes) = tokio::join!(self.inbox.linearize(), self.dist.catch_up());
+        (sessions.is_ok() && has_routes).then_some(()).ok_or(InboxError::Unknown)
     }
 }
 
@@ -98,9 +108,21 @@ pub(super) fn insert_for(tenant: &TenantId, message: &Arc<Message>, receiver: In
 
 #[cfg(test)]
 mod tests {
+    use crate::records::counters;
     use crate::testing::{Cluster, Fate, clean, persistent, publish, until};
     use base_types::QoS;
     use mqtt_codec::{Packet, Version};
+
+    #[tokio::test]
+    async fn a_job_for_a_group_whose_last_session_has_ended_counts_as_that() {
+        let cluster = Cluster::start(1).await;
+        let member = &cluster.members[0];
+        cluster.connect(0, persistent(Version::V5, "leaving")).await.subscribe("$share/g/jobs", QoS::AtLeastOnce).await;
+        member.to_routes.doom("leaving", Fate::Late);
+        let mut successor = cluster.connect(0, clean(Version::V5, "leaving")).await;
+        successor.publish(publish("jobs", "job", QoS::AtLeastOnce, 1)).await;
+        assert_eq!(member.node.metrics.node().dropped.get(counters::SESSION_ENDED), 1);
+    }
 
     #[tokio::test]
     async fn the_route_of_an_ended_session_takes_no_turn() {

@@ -41,11 +41,7 @@ impl Node {
     ) -> Option<Picked> {
         let shared: &SharedFilter = &group.filter;
         let pick_live = || live.pick(tenant, shared, message, &self.access).map(Picked::Live);
-        // The routes of an ended session remain for a moment.
-        let lives = |member: &&InboxMatch| {
-            self.inbox
-                .may_live(&ClientKey { tenant: tenant.clone(), client: member.client.clone() }, member.incarnation)
-        };
+        let lives = |member: &&InboxMatch| self.may_be_member(tenant, member);
         let may_receive = |member: &&InboxMatch| {
             lives(member)
                 && !self.is_session_banned(tenant, &member.client, member.incarnation)
@@ -122,6 +118,11 @@ impl Node {
         let of_inboxes = inboxes.map(|m| (score(&|h| m.client.hash(h)), Picked::Inbox(m.clone())));
         let best = own.into_iter().chain(of_nodes).chain(of_inboxes).max_by_key(|(score, _)| *score)?;
         Some(best.1)
+    }
+
+    /// Returns whether the session in a route may still exist. The routes of an ended session remain for a moment.
+    pub(super) fn may_be_member(&self, tenant: &TenantId, member: &InboxMatch) -> bool {
+        self.inbox.may_live(&ClientKey { tenant: tenant.clone(), client: member.client.clone() }, member.incarnation)
     }
 
     /// Returns whether a persistent session is connected, to this node or another one.

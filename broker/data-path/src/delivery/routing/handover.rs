@@ -91,7 +91,7 @@ impl Handover {
         Some(Attempt { inserted, direct })
     }
 
-    /// Waits for an attempt, and makes further ones if the chosen session has ended. Returns whether a member has the
+    /// Waits for an attempt, and makes further ones if the chosen member is gone. Returns whether a member has the
     /// message.
     async fn finish(&mut self, node: &Arc<Node>, mut attempt: Attempt) -> Result<bool, InboxError> {
         let mut retries = 0..TRIES;
@@ -108,7 +108,7 @@ impl Handover {
                 outcomes => outcomes?,
             };
             match outcomes.first() {
-                Some(InsertOutcome::NoInbox) => node.inbox.linearize().await.map_err(|_| InboxError::Unknown)?,
+                Some(InsertOutcome::NoInbox) => node.catch_up_with_members().await?,
                 Some(InsertOutcome::Repeated) => return Ok(true),
                 outcome => {
                     // This attempt has taken the message, so no earlier one did.
