@@ -164,6 +164,7 @@ pub(crate) enum Command {
     BeginUnsubscribe {
         version: SessionVersion,
         filters: Vec<SubscriptionFilter>,
+        is_withdrawal: bool,
     },
     Unsubscribe {
         version: SessionVersion,
@@ -645,6 +646,7 @@ impl Command {
             BEGIN_UNSUBSCRIBE => Self::BeginUnsubscribe {
                 version: read_version(&mut r)?,
                 filters: read_list(&mut r, SubscriptionFilter::decode)?,
+                is_withdrawal: read_extended(&mut r)?,
             },
             UNSUBSCRIBE => Self::Unsubscribe {
                 version: read_version(&mut r)?,

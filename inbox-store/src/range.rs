@@ -296,11 +296,13 @@ impl SessionRange {
         &self,
         version: SessionVersion,
         filters: &[SubscriptionFilter],
+        is_withdrawal: bool,
     ) -> Result<bool, InboxError> {
         if !self.range.may_write(command::UNSUBSCRIBING_FORMAT) {
             return Ok(false);
         }
         let command = command::begin_unsubscribe(version, filters);
+        let command = if is_withdrawal { command::extended(&command) } else { command };
         let first = self.range.mutate_from_reserve(command.clone());
         reply::read_done(self.change_surely(command, first).await?.0).map(|()| true)
     }

@@ -319,7 +319,8 @@ impl InboxStore {
         self.range_of(inbox).queue_retained(version, (filter, &upto.map(Some)), page, is_retry)
     }
 
-    /// Records that the routes of these subscriptions are about to be removed, see [`Attached::may_lack_routes`].
+    /// Records that the routes of these subscriptions are about to be removed, see [`Attached::may_lack_routes`]. If
+    /// this `is_withdrawal`, messages for normal subscriptions are refused from now on, as after [`Self::withdraw`].
     /// Returns `false` and does nothing while a node runs release 0.3.0.
     ///
     /// # Errors
@@ -329,8 +330,9 @@ impl InboxStore {
         inbox: &ClientKey,
         version: SessionVersion,
         filters: &[SubscriptionFilter],
+        is_withdrawal: bool,
     ) -> Result<bool, InboxError> {
-        self.dispatch(filters, |filters| self.range_of(inbox).begin_unsubscribe(version, filters)).await
+        self.dispatch(filters, |filters| self.range_of(inbox).begin_unsubscribe(version, filters, is_withdrawal)).await
     }
 
     /// Removes subscriptions of a persistent session. Returns for each whether it existed before.

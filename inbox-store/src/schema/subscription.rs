@@ -1,6 +1,7 @@
 //! Subscription of a persistent session. Key: kind (1 byte), session number (8 bytes) and topic filter. Value:
 //! subscription options. `base_types::wire` encodes filter and options. While retained messages are due, the last topic
-//! that is queued follows with its length, or an empty one. Once the removal has begun, `#` follows in its place.
+//! that is queued follows with its length, or an empty one. Once the removal has begun, `#` follows in its place, and
+//! for a withdrawal the number of its connection.
 
 use super::{KeyKind, below};
 use base_types::wire::{Reader, WireError, put_prefixed};
@@ -17,6 +18,8 @@ pub(crate) struct Stored {
     pub(crate) due: Due,
     /// Whether a connection has begun to remove the subscription.
     pub(crate) is_unsubscribing: bool,
+    /// Number of that connection, if it removes a normal subscription because it is denied.
+    pub(crate) withdrawn_by: Option<u64>,
 }
 
 pub(crate) fn key(incarnation: u64, filter: &SubscriptionFilter) -> Vec<u8> {
@@ -64,8 +67,10 @@ pub(crate) fn encode_with_due(options: &SubscriptionOptions, due: &Due) -> Vec<u
     out
 }
 
-pub(crate) fn encode_unsubscribing(options: &SubscriptionOptions) -> Vec<u8> {
-    [&encode(options), UNSUBSCRIBING].concat()
+pub(crate) fn encode_unsubscribing(options: &SubscriptionOptions, withdrawn_by: Option<u64>) -> Vec<u8> {
+    let mut out = [&encode(options), UNSUBSCRIBING].concat();
+    out.extend(withdrawn_by.into_iter().flat_map(u64::to_be_bytes));
+    out
 }
 
 pub(crate) fn decode(value: &[u8]) -> Result<SubscriptionOptions, WireError> {
@@ -75,9 +80,10 @@ pub(crate) fn decode(value: &[u8]) -> Result<SubscriptionOptions, WireError> {
 pub(crate) fn decode_all(value: &[u8]) -> Result<Stored, WireError> {
     let mut r = Reader::new(Bytes::copy_from_slice(value));
     let (options, rest) = (SubscriptionOptions::decode(&mut r)?, r.rest());
-    let is_unsubscribing = rest == UNSUBSCRIBING;
+    let is_unsubscribing = rest.starts_with(UNSUBSCRIBING);
+    let withdrawn_by = rest.strip_prefix(UNSUBSCRIBING).and_then(|it| it.try_into().ok()).map(u64::from_be_bytes);
     let due = if is_unsubscribing { None } else { read_due(&mut Reader::new(rest))? };
-    Ok(Stored { options, due, is_unsubscribing })
+    Ok(Stored { options, due, is_unsubscribing, withdrawn_by })
 }
 
 #[cfg(test)]
@@ -96,12 +102,12 @@ mod tests {
         let options = SubscriptionOptions::default();
         for due in [None, Some(None), Some(Some(TopicName::new("a").unwrap()))] {
             let value = encode_with_due(&options, &due);
-            assert_eq!(decode_all(&value), Ok(Stored { options, due, is_unsubscribing: false }));
+            assert_eq!(decode_all(&value), Ok(Stored { options, due, is_unsubscribing: false, withdrawn_by: None }));
         }
-        assert_eq!(
-            decode_all(&encode_unsubscribing(&options)),
-            Ok(Stored { options, due: None, is_unsubscribing: true })
-        );
+        for withdrawn_by in [None, Some(7)] {
+            let stored = Stored { options, due: None, is_unsubscribing: true, withdrawn_by };
+            assert_eq!(decode_all(&encode_unsubscribing(&options, withdrawn_by)), Ok(stored));
+        }
     }
 
     proptest! {

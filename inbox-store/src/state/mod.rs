@@ -228,7 +228,9 @@ impl State {
             Command::RetainedPage { version, filter, is_retry, inserts, due } => {
                 self.retained_page(cx, version, (&filter, &due), is_retry, &inserts, space)
             }
-            Command::BeginUnsubscribe { version, filters } => self.begin_unsubscribe(version, &filters, space),
+            Command::BeginUnsubscribe { version, filters, is_withdrawal } => {
+                self.begin_unsubscribe(version, &filters, is_withdrawal.then_some(cx.stamped), space)
+            }
             Command::Unsubscribe { version, filters, is_withdrawal } => {
                 self.unsubscribe(version, &filters, is_withdrawal.then_some(cx.stamped), space)
             }

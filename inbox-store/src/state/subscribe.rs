@@ -105,14 +105,18 @@ impl State {
         &mut self,
         version: SessionVersion,
         filters: &[SubscriptionFilter],
+        withdrawn_at: Option<WallMs>,
         space: &mut dyn KvSpace,
     ) -> Result<Bytes, KvError> {
-        if self.last_owned(version).is_none() {
-            return Ok(reply::fenced());
-        }
-        for key in filters.iter().map(|filter| subscription::key(version.incarnation, filter)) {
+        let Some(inbox) = self.last_owned(version) else { return Ok(reply::fenced()) };
+        inbox.note_withdrawal(withdrawn_at, space);
+        for filter in filters {
+            // A group keeps choosing a member until its route is gone, so refusing its jobs now could lose them.
+            let withdrawn_by =
+                withdrawn_at.filter(|_| matches!(filter, SubscriptionFilter::Normal(_))).map(|_| version.attach);
+            let key = subscription::key(version.incarnation, filter);
             if let Some(stored) = read(&key, space)? {
-                space.put(&key, &subscription::encode_unsubscribing(&stored.options));
+                space.put(&key, &subscription::encode_unsubscribing(&stored.options, withdrawn_by));
             }
         }
         Ok(reply::done())
@@ -133,10 +137,7 @@ impl State {
         }
         let inbox = if has_begun { self.last_owned(version) } else { self.owned(version) };
         let Some(inbox) = inbox else { return Ok(reply::fenced()) };
-        if withdrawn_at.is_some() {
-            inbox.record.withdrawn_at = withdrawn_at;
-            inbox.save_record(space);
-        }
+        inbox.note_withdrawal(withdrawn_at, space);
         let before = inbox.subscriptions;
         let mut existed = Vec::with_capacity(filters.len());
         for filter in filters {

@@ -626,6 +626,26 @@ mod tests {
         assert_eq!(device.payload().await, "retained");
     }
 
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_withdrawal_refuses_messages_from_its_first_step_until_another_connection_takes_over() {
+        let (cluster, policy) = start_uncached(2).await;
+        let (member, late) = (&cluster.members[0], &cluster.members[1].to_inboxes);
+        subscribe_and_leave(&cluster, "device", &["secret"]).await;
+        let mut publisher = cluster.connect(1, clean(Version::V5, "writer")).await;
+        late.doom("in flight", Fate::Late);
+        publisher.send(Packet::Publish(publish("secret", "in flight", QoS::AtLeastOnce, 1))).await;
+        until("the message is routed", || late.has_come()).await;
+        policy.denies.store(true, Ordering::Relaxed);
+        member.to_routes.doom("secret", Fate::Unheard);
+        let _denied = Device::begin(member.at, persistent(Version::V5, "device")).await;
+        until("the withdrawal has begun", || member.to_routes.has_come()).await;
+        late.release().await;
+        policy.denies.store(false, Ordering::Relaxed);
+        let mut device = cluster.connect(1, persistent(Version::V5, "device")).await;
+        publish_all(&cluster, &["secret"]).await;
+        assert_eq!(device.payload().await, "secret");
+    }
+
     #[tokio::test]
     async fn a_shared_subscription_keeps_only_its_own_messages_if_an_overlapping_one_is_withdrawn() {
         let (cluster, policy) = start().await;

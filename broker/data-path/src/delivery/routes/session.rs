@@ -69,7 +69,7 @@ impl SessionRoutes<'_> {
     /// # Errors
     /// Fails if the connection has lost its session, or if a store is unavailable.
     pub async fn unsubscribe(&self, filters: &[SubscriptionFilter]) -> Result<Vec<bool>, NotRemoved> {
-        self.remove_around(filters, self.node.inbox.unsubscribe(self.id, self.version, filters.to_vec())).await
+        self.remove_around(filters, false, self.node.inbox.unsubscribe(self.id, self.version, filters.to_vec())).await
     }
 
     /// Like [`Self::unsubscribe`], for denied subscriptions. Runs `step` just before they are removed.
@@ -82,17 +82,18 @@ impl SessionRoutes<'_> {
             step.await?;
             self.node.inbox.withdraw(self.id, self.version, filters.to_vec()).await
         };
-        self.remove_around(filters, withdraw).await
+        self.remove_around(filters, true, withdraw).await
     }
 
     /// Removes the routes of subscriptions before and after `unsubscribe`, which removes the subscriptions themselves.
     async fn remove_around(
         &self,
         filters: &[SubscriptionFilter],
+        is_withdrawal: bool,
         unsubscribe: impl Future<Output = Result<Vec<bool>, InboxError>>,
     ) -> Result<Vec<bool>, NotRemoved> {
         let Self { node, id, version, .. } = *self;
-        let is_marked = node.inbox.begin_unsubscribe(id, version, filters).await;
+        let is_marked = node.inbox.begin_unsubscribe(id, version, filters, is_withdrawal).await;
         let is_marked = is_marked.map_err(|cause| NotRemoved { cause, may_lack_routes: false })?;
         let remove_all = async {
             // While a node runs release 0.3.0, nothing can be marked, so the routes have to go last.
