@@ -25,12 +25,6 @@ impl Denials {
         Self((0..members.len()).step_by(DIGITS).take(DENIALS_MAX).filter_map(parse).collect())
     }
 
-    /// Adds a session.
-    pub(super) fn and(mut self, client: &ClientId, incarnation: u64) -> Self {
-        self.0.push(hash(client, incarnation));
-        self
-    }
-
     pub(crate) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }

@@ -20,8 +20,6 @@ pub(super) enum Candidates {
     /// Members that were denied the message come last.
     All,
     NotDenied,
-    /// Like [`Self::All`], without the session that gives the message away.
-    Others,
     /// The message is dropped, unless an interrupted handover has chosen a member.
     Nobody,
 }
@@ -73,13 +71,6 @@ impl Handover {
         let picked = match self.candidates {
             Candidates::All => Some(node.pick_member(tenant, group, message, &[])?),
             Candidates::NotDenied => Some(node.pick_except(tenant, group, message, &[], &Denials::of(message))?),
-            Candidates::Others => {
-                let Origin::Left { inbox, giver, .. } = &self.origin else { return None };
-                let pick = |denials: Denials| {
-                    node.pick_except(tenant, group, message, &[], &denials.and(&inbox.client, giver.incarnation()))
-                };
-                Some(pick(Denials::of(message)).or_else(|| pick(Denials::default()))?)
-            }
             Candidates::Nobody => None,
         };
         let (receivers, direct) = match picked {

@@ -79,9 +79,13 @@ impl Member {
         self.offer(node, entry, sent_upto, &entry.message, Candidates::All)
     }
 
-    /// Like [`Self::pass_on`], for a message whose subscription is denied. The session may still have its route.
+    /// Like [`Self::pass_on`], for a message whose subscription is denied.
     pub(crate) fn pass_on_withdrawn(&self, node: &Node, entry: &Entry, sent_upto: u64) -> (Passing, u64) {
-        self.offer(node, entry, sent_upto, &entry.message, Candidates::Others)
+        // While a node runs release 0.3.0, such members keep their routes, and would choose themselves or each other.
+        match node.dist.leads_to(&entry.message.topic, &self.inbox, self.giver.incarnation()) {
+            true => self.pass_on_denied(node, entry, sent_upto),
+            false => self.pass_on(node, entry, sent_upto),
+        }
     }
 
     /// Like [`Self::pass_on`], for a message that the connected client may not receive. Records the denial.
