@@ -298,12 +298,9 @@ impl Node {
                     }
                     into.inboxes.push(receiver);
                 }
-                None if group.inboxes.iter().any(|it| self.may_be_member(tenant, it))
-                    || live.member_count(tenant, &group.filter) > 0 =>
-                {
+                None if !group.inboxes.is_empty() || live.member_count(tenant, &group.filter) > 0 => {
                     self.metrics.node().dropped.inc(counters::NOT_AUTHORIZED);
                 }
-                None if !group.inboxes.is_empty() => self.metrics.node().dropped.inc(counters::SESSION_ENDED),
                 None => {}
             }
         }

@@ -56,14 +56,16 @@ impl Node {
         // If all members are locked out, one of them keeps the message until it may connect again. If this node
         // denies it to all of them, their own nodes may have other rules.
         let pick_banned = || {
-            let allowed = group.inboxes.iter().filter(lives);
-            let allowed = allowed.filter(|it| self.may_receive(tenant, &it.client, it.incarnation, &message.topic));
+            let allowed =
+                group.inboxes.iter().filter(|it| self.may_receive(tenant, &it.client, it.incarnation, &message.topic));
             // An offline member with QoS 0 has no queue, and a revoked one passes the message on only when it returns.
-            let rank =
-                |it: &InboxMatch| (it.options.qos > QoS::AtMostOnce, !self.is_revoked_member(tenant, it, shared));
+            // One that seems to have ended comes last, but the session store knows better than this node.
+            let rank = |it: &InboxMatch| {
+                (lives(&it), it.options.qos > QoS::AtMostOnce, !self.is_revoked_member(tenant, it, shared))
+            };
             let best = allowed.clone().map(rank).max();
             let allowed = allowed.filter(|it| Some(rank(it)) == best);
-            let denied = group.inboxes.iter().filter(|_| self.access.rules_differ()).filter(lives);
+            let denied = group.inboxes.iter().filter(|_| self.access.rules_differ());
             self.pick_ordered(allowed, publisher_of(message), &[], || None)
                 .or_else(|| self.pick_ordered(denied, publisher_of(message), &[], || None))
         };
@@ -121,7 +123,7 @@ impl Node {
     }
 
     /// Returns whether the session in a route may still exist. The routes of an ended session remain for a moment.
-    pub(super) fn may_be_member(&self, tenant: &TenantId, member: &InboxMatch) -> bool {
+    fn may_be_member(&self, tenant: &TenantId, member: &InboxMatch) -> bool {
         self.inbox.may_live(&ClientKey { tenant: tenant.clone(), client: member.client.clone() }, member.incarnation)
     }
 
@@ -182,7 +184,8 @@ impl Node {
         self.dist.matches(tenant, &message.topic, &mut matches);
         let group = matches.groups.iter().find(|group| *group.filter == *shared)?;
         let is_candidate = |it: &&InboxMatch| {
-            (it.options.qos > QoS::AtMostOnce || self.is_connected(tenant, &it.client))
+            self.may_be_member(tenant, it)
+                && (it.options.qos > QoS::AtMostOnce || self.is_connected(tenant, &it.client))
                 && !denials.contains(&it.client, it.incarnation)
         };
         let inboxes = group.inboxes.iter().filter(is_candidate).cloned().collect();
