@@ -28,7 +28,7 @@ use crate::transfer::adoption::Part;
 use base_types::wire::{Reader, WireError, put_prefixed, put_varint};
 use base_types::{ClientKey, Incarnation, NodeId, NodeRun, PacketId, SubscriptionFilter, SubscriptionOptions, WallMs};
 use bytes::{BufMut, Bytes};
-use inbox_api::{Attach, Commit, Detach, Freeing, Giver, InboxReceiver, SessionVersion, WillFate};
+use inbox_api::{Attach, Commit, Detach, Freeing, Giver, Groups, InboxReceiver, SessionVersion, WillFate};
 
 const FORMAT: u8 = 1;
 
@@ -85,6 +85,8 @@ const ASSIGN_CONNECTED: u8 = 35;
 /// [`ASSIGN`] that also assigns a number to the message, as [`ASSIGN_CONNECTED`] does.
 const ASSIGN_ENDED: u8 = 36;
 const BEGIN_UNSUBSCRIBE: u8 = 37;
+/// Needs [`GROUPS_FORMAT`].
+const RETURN: u8 = 38;
 
 /// First format version of the Raft log with [`DEFER_WILLS`] and [`RESUME_EXPIRY`].
 pub(crate) const RESTORE_END_FORMAT: u32 = 5;
@@ -215,6 +217,11 @@ pub(crate) enum Command {
     Discard {
         version: SessionVersion,
         seqs: Vec<u64>,
+    },
+    /// Returns queued messages, by their numbers, to shared subscriptions that their session has lost.
+    Return {
+        version: SessionVersion,
+        messages: Vec<(u64, Groups)>,
     },
     /// Undoes a command that connected a client to its session ([`Command::Attach`]), because the caller never learned
     /// the outcome. If the client has connected again since, nothing changes. If the undone command created the
@@ -542,6 +549,23 @@ pub(crate) fn discard(version: SessionVersion, seqs: &[u64]) -> Bytes {
     out.into()
 }
 
+pub(crate) fn return_queued(version: SessionVersion, messages: &[(u64, Groups)]) -> Bytes {
+    let mut out = begin(RETURN, 24 + 16 * messages.len());
+    put_version(&mut out, version);
+    put_varint(&mut out, messages.len() as u64);
+    for (seq, groups) in messages {
+        put_varint(&mut out, *seq);
+        out.put_u8(groups.is_recorded().into());
+        groups.encode_to(&mut out);
+    }
+    out.into()
+}
+
+fn read_returned(r: &mut Reader) -> Result<(u64, Groups), WireError> {
+    let (seq, is_recorded) = (r.varint()?, r.u8()? != 0);
+    Ok((seq, Groups::decode(r, is_recorded)?))
+}
+
 pub(crate) fn abandon(inbox: &ClientKey, run: NodeRun, token: u64) -> Bytes {
     let mut out = begin(ABANDON, 64);
     put_inbox(&mut out, inbox);
@@ -671,6 +695,7 @@ impl Command {
             RESUME_EXPIRY => Self::ResumeExpiry { paused_at: WallMs(r.varint()?), from: r.varint()?, max: r.varint()? },
             EXPIRE => Self::Expire { incarnations: read_list(&mut r, Reader::varint)? },
             DISCARD => Self::Discard { version: read_version(&mut r)?, seqs: read_list(&mut r, Reader::varint)? },
+            RETURN => Self::Return { version: read_version(&mut r)?, messages: read_list(&mut r, read_returned)? },
             kind @ (ABANDON | ABANDON_KEPT) => {
                 let (inbox, run, token) = (read_inbox(&mut r)?, read_run(&mut r)?, r.varint()?);
                 Self::Abandon { inbox, run, token, ends: kind == ABANDON }

@@ -29,9 +29,9 @@ use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use inbox_api::QueueFill;
 use inbox_api::{
-    Attach, AttachError, Attached, Commit, Detach, DropCause, Entry, Giver, InboxError, InboxFuture, InboxListener,
-    InboxStats, InboxSummary, InboxView, Insert, InsertOutcome, LeftBehind, Origin, Ownership, SessionVersion,
-    SubscriptionPage,
+    Attach, AttachError, Attached, Commit, Detach, DropCause, Entry, Giver, Groups, InboxError, InboxFuture,
+    InboxListener, InboxStats, InboxSummary, InboxView, Insert, InsertOutcome, LeftBehind, Origin, Ownership,
+    SessionVersion, SubscriptionPage,
 };
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::RangeInclusive;
@@ -348,8 +348,8 @@ impl InboxStore {
         self.dispatch(filters, |filters| self.range_of(inbox).unsubscribe(version, filters, false)).await
     }
 
-    /// Like [`Self::unsubscribe`], for subscriptions that are denied. Their messages that are still in flight get the
-    /// outcome [`InsertOutcome::NoInbox`], unless a node runs release 0.3.0.
+    /// Like [`Self::unsubscribe`], for subscriptions that are denied. Their messages that are still in flight are
+    /// refused or returned, unless a node runs release 0.3.0.
     ///
     /// # Errors
     /// As [`Self::unsubscribe`].
@@ -362,6 +362,31 @@ impl InboxStore {
         self.dispatch(filters, |filters| self.range_of(inbox).unsubscribe(version, filters, true)).await
     }
 
+    /// Returns queued messages, by their numbers, to some of the shared subscriptions in [`Entry::groups`], whose other
+    /// members then get them. The messages stay in the queue for the session's other subscriptions.
+    ///
+    /// # Errors
+    /// As [`Self::unsubscribe`].
+    pub async fn return_queued(
+        &self,
+        inbox: &ClientKey,
+        version: SessionVersion,
+        messages: &[(u64, Groups)],
+    ) -> Result<(), InboxError> {
+        self.dispatch((), |()| self.range_of(inbox).return_queued(version, messages)).await
+    }
+
+    /// Returns whether the store records [`InboxReceiver::groups`](inbox_api::InboxReceiver::groups), and keeps the
+    /// messages that a chosen member can't take. It doesn't while a node runs release 0.3.0.
+    #[must_use]
+    pub fn records_groups(&self) -> bool {
+        self.may_write(GROUPS_FORMAT)
+    }
+
+    fn may_write(&self, format: u32) -> bool {
+        self.ranges().all().iter().all(|range| range.range.may_write(format))
+    }
+
     /// Queues a message for persistent sessions. Returns an outcome for each receiver, in any order. Without receivers,
     /// the result is empty, or a single [`InsertOutcome::Repeated`] if the message was processed before.
     ///
@@ -371,11 +396,10 @@ impl InboxStore {
     /// §4.3.2). A QoS 2 publisher with a persistent session sends the same packet id again, by which
     /// [`Origin::Inbound`] recognizes the repetition.
     pub fn insert(&self, mut insert: Insert) -> InboxFuture<Vec<InsertOutcome>> {
-        let may_write = |format| self.ranges().all().iter().all(|range| range.range.may_write(format));
-        if !may_write(GROUPS_FORMAT) {
+        if !self.records_groups() {
             insert.forget_groups();
         }
-        if matches!(insert.origin, Origin::Left { giver: Giver::Connected(_), .. }) && !may_write(GIVING_FORMAT) {
+        if matches!(insert.origin, Origin::Left { giver: Giver::Connected(_), .. }) && !self.may_write(GIVING_FORMAT) {
             insert.origin = Origin::None;
         }
         self.dispatch_insert(insert)

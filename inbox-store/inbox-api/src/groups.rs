@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 /// Hash that identifies a shared subscription among those that match a topic. Its name may be far larger than a
 /// message.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct GroupId(u64);
 
 impl GroupId {
@@ -76,6 +76,16 @@ impl Groups {
     /// Adds the shared subscriptions of another list.
     pub fn append(&mut self, other: &Self) {
         other.ids().iter().for_each(|id| self.push(*id));
+    }
+
+    /// Removes the shared subscriptions that `is_meant` selects, and returns them.
+    #[must_use]
+    pub fn extract(&mut self, is_meant: impl Fn(GroupId) -> bool) -> Self {
+        let (all, mut extracted) = (self.ids.take(), Self::NONE);
+        for &id in all.iter().flat_map(|ids| ids.iter()) {
+            if is_meant(id) { extracted.push(id) } else { self.push(id) }
+        }
+        extracted
     }
 
     /// Removes all shared subscriptions. A recorded list stays recorded.

@@ -80,7 +80,8 @@ pub trait InboxListener: Send + Sync + 'static {
     /// makes that call.
     fn ended(&self, inbox: &ClientKey, incarnation: u64, subscriptions: Vec<SubscriptionFilter>);
     /// Like [`Self::ended`], for a session that had no subscriptions any more, but has left messages for other members
-    /// of its former shared subscriptions. The report is repeated until the broker calls `InboxStore::settle_ended`.
+    /// of its former shared subscriptions. Returned messages are reported in the same way, under a new session number.
+    /// The report is repeated until the broker calls `InboxStore::settle_ended`.
     fn ended_with_queue(&self, _inbox: &ClientKey, _incarnation: u64) {}
     /// Reports that sessions were imported from another cluster that was joined to this one, and that their routes may
     /// be missing. Called often during an import, on the leader of the Raft group. When the calls cease, the broker

@@ -215,7 +215,7 @@ pub struct InboxReceiver {
     /// Client of the session.
     pub client: ClientId,
     /// Number of the session for which the message is meant ([`SessionVersion::incarnation`]). If this session has
-    /// ended, the outcome is [`InsertOutcome::NoInbox`], even if the client has a newer session.
+    /// ended, it doesn't get the message, even if the client has a newer session.
     pub incarnation: u64,
     /// QoS of the delivery. A QoS 0 message is queued only to keep its place behind other messages, and is sent at most
     /// once.
@@ -305,13 +305,15 @@ pub struct ChosenMembers {
     pub has_direct: bool,
 }
 
-/// Messages that were still queued when their session ended.
+/// Messages that were still queued when their session ended, or that a member of a shared subscription has returned.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LeftBehind {
     /// Queued messages in order; empty if there are no more.
     pub entries: Vec<Entry>,
     /// Number below which queued messages may have been sent to the client.
     pub sent_upto: u64,
+    /// If the messages were returned by a member that could not take them: the number of that member's session.
+    pub returned_by: Option<u64>,
 }
 
 /// Request to queue one message for any number of persistent sessions of a tenant. The message is stored only once.
@@ -347,7 +349,8 @@ impl Insert {
 /// Outcome of queueing a message for one receiver.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum InsertOutcome {
-    /// The message is on disk.
+    /// The message is on disk. If the receiver is a member of a shared subscription that has ended or has lost the
+    /// subscription, the message is returned: the store keeps it for another member, see [`LeftBehind`].
     Stored,
     /// A message was dropped: either this one, or an older one that made room for it. The cause says which.
     Dropped(DropCause),

@@ -2,9 +2,9 @@
 
 use super::spread::{Source, put_giver, put_source, read_source};
 use super::{INSERT, begin, put_numbers, put_version, read_list, read_packet_id, read_version};
-use crate::schema::inbox::{decode_policy, encode_policy, read_u32, tenant_id};
+use crate::schema::inbox::{client_id, decode_policy, encode_policy, read_u32, tenant_id};
 use base_types::wire::{Reader, WireError, put_prefixed, put_varint};
-use base_types::{Message, PacketId, QoS, TenantId, WallMs};
+use base_types::{ClientId, Message, PacketId, QoS, TenantId, WallMs};
 use bytes::{BufMut, Bytes};
 use inbox_api::{Giver, Groups, InboxReceiver, Insert, Origin, QueueLimits, SessionVersion};
 
@@ -79,6 +79,9 @@ pub(crate) struct Receiver {
     pub(crate) spares: bool,
     pub(crate) subscription_identifiers: Vec<u32>,
     pub(crate) groups: Groups,
+    /// Client of a chosen member, which returns the message if it can't take it. A message that another session gives
+    /// away has none, because it stays with that session then.
+    pub(crate) returns_as: Option<Box<ClientId>>,
 }
 
 /// Returns a hash (FNV-1a) that replaces the client id of a receiver in a command. The command identifies the session
@@ -127,6 +130,7 @@ const RECEIVER_IDENTIFIERS: u8 = 0b1000;
 /// if it did not fit then either. All replicas must do the same, so this bit marks the commands with the new rule.
 const RECEIVER_SPARES: u8 = 0b1_0000;
 const RECEIVER_GROUPS: u8 = 0b10_0000;
+const RECEIVER_RETURNS: u8 = 0b100_0000;
 
 /// Encodes a command that queues a message for some of its receivers, or for all of them. `origin` is the source that
 /// the command changes. `span` says for a QoS 2 message or a will which receivers these are. It may be set only if all
@@ -230,17 +234,22 @@ fn finish_insert(mut out: Vec<u8>, insert: &Insert, receivers: &[InboxReceiver],
         put_varint(&mut out, receiver.incarnation);
         out.put_u32(client_tag(receiver.client.as_str()));
         let identifiers = &receiver.subscription_identifiers;
+        let returns = !receiver.groups.is_empty() && !matches!(insert.origin, Origin::Left { .. });
         out.put_u8(
             u8::from(receiver.qos)
                 | if receiver.retain { RECEIVER_RETAIN } else { 0 }
                 | if identifiers.is_empty() { 0 } else { RECEIVER_IDENTIFIERS }
                 | if receiver.groups.is_recorded() { RECEIVER_GROUPS } else { 0 }
+                | if returns { RECEIVER_RETURNS } else { 0 }
                 | if spares { RECEIVER_SPARES } else { 0 },
         );
         if !identifiers.is_empty() {
             put_numbers(&mut out, identifiers.iter().map(|&id| u64::from(id)));
         }
         receiver.groups.encode_to(&mut out);
+        if returns {
+            put_prefixed(&mut out, receiver.client.as_str().as_bytes());
+        }
     }
     put_varint(&mut out, message.cost() as u64);
     put_varint(&mut out, message.expires_at.map_or(0, |at| at.0.max(1)));
@@ -291,7 +300,9 @@ pub(super) fn read_insert(mut r: Reader) -> Result<InsertCommand, WireError> {
         let (qos, retain) = (QoS::try_from(flags & RECEIVER_QOS)?, flags & RECEIVER_RETAIN != 0);
         let spares = flags & RECEIVER_SPARES != 0;
         let groups = Groups::decode(r, flags & RECEIVER_GROUPS != 0)?;
-        Ok(Receiver { incarnation, tag, qos, retain, spares, subscription_identifiers, groups })
+        let client = (flags & RECEIVER_RETURNS != 0).then(|| client_id(r.prefixed()?)).transpose()?;
+        let returns_as = client.map(Box::new);
+        Ok(Receiver { incarnation, tag, qos, retain, spares, subscription_identifiers, groups, returns_as })
     })?;
     let cost = r.varint()?;
     let expires_at = match r.varint()? {
@@ -305,7 +316,7 @@ pub(super) fn read_insert(mut r: Reader) -> Result<InsertCommand, WireError> {
 mod tests {
     use super::super::Command;
     use super::*;
-    use base_types::{ClientId, Message, TopicName};
+    use base_types::{Message, TopicName};
     use inbox_api::InboxReceiver;
     use std::sync::Arc;
 
@@ -348,6 +359,7 @@ mod tests {
             spares: false,
             subscription_identifiers: vec![1, 70_000],
             groups: crate::testing::groups(2),
+            returns_as: Some(Box::new(ClientId::new("c").unwrap())),
         };
         assert_eq!(read.receivers, [want]);
         assert_eq!(read.context, context);

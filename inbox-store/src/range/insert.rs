@@ -8,7 +8,7 @@ use crate::reply::{self, Assigned, Numbered};
 use base_types::{Chain, Message, PacketId, QoS, TenantId, WallMs};
 use bytes::Bytes;
 use inbox_api::{
-    Giver, InboxError, InboxFuture, InboxReceiver, Insert, InsertOutcome, Origin, QueueLimits, SessionVersion,
+    Giver, Groups, InboxError, InboxFuture, InboxReceiver, Insert, InsertOutcome, Origin, QueueLimits, SessionVersion,
 };
 use std::sync::atomic::Ordering;
 
@@ -158,6 +158,14 @@ impl SessionRange {
         self.send(command::assign(giver, seq, receiver, gone, is_upgraded), reply::read_assigned)
     }
 
+    pub(crate) async fn return_queued(
+        &self,
+        version: SessionVersion,
+        messages: &[(u64, Groups)],
+    ) -> Result<(), InboxError> {
+        reply::read_done(self.change(command::return_queued(version, messages)).await?)
+    }
+
     /// Forgets messages from sessions in other ranges that have ended.
     pub(crate) fn forget(&self, sources: &[KnownSource]) -> InboxFuture<()> {
         self.send(command::forget(sources), reply::read_done)
@@ -168,7 +176,10 @@ impl SessionRange {
 pub(crate) fn fitting(receivers: &[InboxReceiver], max: usize) -> usize {
     let mut bytes = 0;
     let fits = |receiver: &&InboxReceiver| {
-        bytes += 16 + 5 * receiver.subscription_identifiers.len() + 9 * receiver.groups.ids().len();
+        bytes += 16 + 5 * receiver.subscription_identifiers.len();
+        if !receiver.groups.is_empty() {
+            bytes += 9 * receiver.groups.ids().len() + 3 + receiver.client.as_str().len();
+        }
         bytes <= RECEIVERS_BYTES
     };
     receivers.iter().take(max).take_while(fits).count().max(1)

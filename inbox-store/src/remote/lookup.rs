@@ -146,6 +146,6 @@ impl SessionRange {
         // Read expired entries too, because the caller counts them.
         let seqs = left.first.max(from_seq)..u64::MAX;
         self.queues.read_disk(incarnation, seqs, u64::MAX, WallMs(0), &mut page)?;
-        Ok(LeftBehind { entries: page.entries, sent_upto: left.sent_upto })
+        Ok(LeftBehind { entries: page.entries, sent_upto: left.sent_upto, returned_by: left.returned_by })
     }
 }

@@ -418,13 +418,15 @@ pub(crate) fn left(left: &LeftBehind) -> Bytes {
     let mut out = BytesMut::new();
     put_entries(&mut out, &left.entries);
     put_varint(&mut out, left.sent_upto);
+    left.returned_by.into_iter().for_each(|session| put_varint(&mut out, session));
     out.freeze()
 }
 
 pub(crate) fn read_left(bytes: Bytes) -> Result<LeftBehind, WireError> {
     let mut r = Reader::new(bytes);
-    let left = LeftBehind { entries: read_entries(&mut r)?, sent_upto: r.varint()? };
-    finish(r, left)
+    let (entries, sent_upto) = (read_entries(&mut r)?, r.varint()?);
+    let returned_by = (!r.is_empty()).then(|| r.varint()).transpose()?;
+    finish(r, LeftBehind { entries, sent_upto, returned_by })
 }
 
 #[cfg(test)]
@@ -496,7 +498,7 @@ mod tests {
         assert!((0..bytes.len()).all(|cut| read_fetched(bytes.slice(..cut)).is_err()));
         assert_eq!(read_fetched(fetched(None)), Ok(None));
         assert_eq!([None, Some(WallMs(300))].map(|at| read_time(time(at))), [Ok(None), Ok(Some(WallMs(300)))]);
-        let behind = LeftBehind { entries, sent_upto: 4 };
+        let behind = LeftBehind { entries, sent_upto: 4, returned_by: Some(7) };
         assert_eq!(read_left(left(&behind)), Ok(behind));
         let filter = SubscriptionFilter::parse(&"a/#".into()).unwrap();
         let subscriptions_of = vec![(inbox("a"), 7, filter, SubscriptionOptions::default())];

@@ -23,6 +23,8 @@ pub(crate) struct RemainingQueue {
     pub(crate) first: u64,
     /// Number below which queued messages may have been sent.
     pub(crate) sent_upto: u64,
+    /// See [`inbox_api::LeftBehind::returned_by`]. It is stored only if it is set.
+    pub(crate) returned_by: Option<u64>,
 }
 
 pub(crate) fn key(incarnation: u64) -> [u8; 9] {
@@ -35,9 +37,10 @@ pub(crate) fn encode(id: &ClientKey, subscriptions: u64, left: Option<RemainingQ
     put_varint(&mut out, subscriptions);
     put_prefixed(&mut out, id.tenant.as_str().as_bytes());
     put_prefixed(&mut out, id.client.as_str().as_bytes());
-    if let Some(RemainingQueue { first, sent_upto }) = left {
+    if let Some(RemainingQueue { first, sent_upto, returned_by }) = left {
         put_varint(&mut out, first);
         put_varint(&mut out, sent_upto);
+        returned_by.into_iter().for_each(|session| put_varint(&mut out, session));
     }
     out
 }
@@ -52,9 +55,14 @@ pub(crate) fn decode(value: Bytes) -> Result<(ClientKey, u64, Option<RemainingQu
     };
     let subscriptions = r.varint()?;
     let id = ClientKey { tenant: tenant_id(r.prefixed()?)?, client: client_id(r.prefixed()?)? };
-    let left = if has_left { Some(RemainingQueue { first: r.varint()?, sent_upto: r.varint()? }) } else { None };
+    let left = has_left.then(|| read_remaining(&mut r)).transpose()?;
     r.finish()?;
     Ok((id, subscriptions, left))
+}
+
+fn read_remaining(r: &mut Reader) -> Result<RemainingQueue, WireError> {
+    let (first, sent_upto) = (r.varint()?, r.varint()?);
+    Ok(RemainingQueue { first, sent_upto, returned_by: (!r.is_empty()).then(|| r.varint()).transpose()? })
 }
 
 #[cfg(test)]
@@ -68,11 +76,11 @@ mod tests {
             tenant in "[a-z]{1,9}",
             client in ".{1,20}",
             subscriptions in any::<u64>(),
-            left in any::<Option<(u64, u64)>>(),
+            left in any::<Option<(u64, u64, Option<u64>)>>(),
         ) {
             prop_assume!(!client.contains('\0'));
             let id = ClientKey { tenant: tenant_id(tenant.into()).unwrap(), client: client_id(client.into()).unwrap() };
-            let left = left.map(|(first, sent_upto)| RemainingQueue { first, sent_upto });
+            let left = left.map(|(first, sent_upto, returned_by)| RemainingQueue { first, sent_upto, returned_by });
             prop_assert_eq!(decode(encode(&id, subscriptions, left).into()), Ok((id, subscriptions, left)));
         }
 

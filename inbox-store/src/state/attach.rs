@@ -492,7 +492,8 @@ impl State {
         space.delete(&inbox_key::key(&inbox.id));
         if inbox.subscriptions.all > 0 || hands_on {
             // The subscriptions stay until their routes are removed.
-            let left = hands_on.then(|| RemainingQueue { first: inbox.seqs.first(), sent_upto: inbox.queue.sent_upto });
+            let (first, sent_upto) = (inbox.seqs.first(), inbox.queue.sent_upto);
+            let left = hands_on.then_some(RemainingQueue { first, sent_upto, returned_by: None });
             space.put(&ended::key(incarnation), &ended::encode(&inbox.id, inbox.subscriptions.all, left));
             let (id, subscriptions) = (inbox.id.clone(), inbox.subscriptions.all);
             self.ended.insert(incarnation, EndedInbox { id, subscriptions, left, tell_at: WallMs(0) });

@@ -13,9 +13,9 @@ use crate::schema::inbox::Holder;
 use crate::schema::source::SourceKind;
 use crate::tail::Recent;
 use base_kv_api::{ApplyCx, KvError, KvSpace};
-use base_types::{Message, QoS, WallMs};
+use base_types::{ClientKey, Message, QoS, WallMs};
 use bytes::Bytes;
-use inbox_api::{DropCause, Entry, FullPolicy, InsertOutcome};
+use inbox_api::{DropCause, Entry, FullPolicy, Groups, InsertOutcome};
 use std::sync::Arc;
 use stream_api::StreamId;
 
@@ -44,7 +44,7 @@ impl State {
                 let mut is_there = insert.receivers.is_empty();
                 for receiver in &insert.receivers {
                     if let Some(inbox) = self.inboxes.get(&receiver.incarnation) {
-                        is_there |= !inbox.is_withdrawn(cx, insert, receiver, space)?;
+                        is_there |= inbox.accepts(cx, insert, receiver, space)?.is_some();
                     }
                 }
                 if !is_there {
@@ -82,7 +82,7 @@ impl State {
         let mut sessions = insert.receivers.iter().filter(|receiver| StreamId::split(receiver.incarnation).is_none());
         let single = sessions.nth(1).is_none();
         let mut body: Option<SharedBody> = None;
-        let mut message = None;
+        let (mut message, mut returned) = (None, Vec::new());
         let mut outcomes = Vec::with_capacity(insert.receivers.len());
         for (at, receiver) in insert.receivers.iter().enumerate() {
             if let Some(progress) = progress.filter(|progress| receiver.incarnation <= progress.upto) {
@@ -100,16 +100,23 @@ impl State {
             }
             let inherited = self.inherited_recovery().filter(|_| receiver.qos == QoS::ExactlyOnce);
             let recovered_at = insert.context.recovered_at.map(|at| self.last_loss(at)).max(inherited);
-            let mut found = self.inboxes.get_mut(&receiver.incarnation);
-            if let Some(inbox) = &found
-                && inbox.is_withdrawn(cx, insert, receiver, space)?
-            {
-                found = None;
-            }
-            let Some(inbox) = found.filter(|i| i.tag == receiver.tag && i.id.tenant == insert.tenant) else {
-                outcomes.push(InsertOutcome::NoInbox);
+            let found = self.inboxes.get_mut(&receiver.incarnation);
+            let found = found.filter(|inbox| inbox.tag == receiver.tag && inbox.id.tenant == insert.tenant);
+            let lost = found.as_ref().map(|inbox| inbox.accepts(cx, insert, receiver, space)).transpose()?.flatten();
+            let (Some(inbox), Some(lost)) = (found, lost) else {
+                match receiver.returns_as {
+                    Some(_) => {
+                        returned.push((receiver, receiver.groups.clone()));
+                        outcomes.push(InsertOutcome::Stored);
+                    }
+                    None => outcomes.push(InsertOutcome::NoInbox),
+                }
                 continue;
             };
+            let mut groups = receiver.groups.clone();
+            if !lost.is_empty() {
+                returned.push((receiver, groups.extract(|id| lost.ids().contains(&id))));
+            }
             // Do this before the new message gets a number that a lost message may have had.
             if recovered_at.is_some_and(|at| inbox.note_rollback(at.0)) {
                 inbox.save_record(space);
@@ -140,14 +147,7 @@ impl State {
                 Some(body.id)
             };
             let new = NewEntry {
-                head: EntryHead {
-                    qos: receiver.qos,
-                    retain: receiver.retain,
-                    subscription_identifiers: receiver.subscription_identifiers.clone(),
-                    groups: receiver.groups.clone(),
-                    cost: insert.cost,
-                    expires_at: insert.expires_at,
-                },
+                head: head(insert, receiver, groups),
                 body: shared.map_or_else(|| EntryBody::Inline(insert.body.clone()), EntryBody::Shared),
             };
             let seq = inbox.push(&new, &mut self.ledger, &mut self.scratch, space);
@@ -163,13 +163,17 @@ impl State {
                 // memory.
                 let message = message
                     .get_or_insert_with(|| Message::decode(Bytes::copy_from_slice(&insert.body)).ok().map(Arc::new));
-                let recent =
-                    message.as_ref().map(|message| recent(seq, receiver, message.clone(), insert.cost, shared));
+                let recent = message.as_ref().map(|message| recent(seq, new.head, message.clone(), shared));
                 self.remember(receiver.incarnation, seq, recent);
             }
         }
         if let Some(body) = body.filter(|body| body.unused > 0) {
             self.ledger.release(body.id, body.unused, insert.cost, space)?;
+        }
+        for (receiver, groups) in returned {
+            let Some(client) = &receiver.returns_as else { continue };
+            let member = (ClientKey { tenant: insert.tenant.clone(), client: client.detached() }, receiver.incarnation);
+            self.keep_returned(cx, member, head(insert, receiver, groups), insert.body.clone(), space);
         }
         Ok(outcomes)
     }
@@ -218,16 +222,20 @@ struct SharedBody {
     unused: u64,
 }
 
-fn recent(seq: u64, receiver: &Receiver, message: Arc<Message>, cost: u64, body: Option<BodyId>) -> Recent {
-    let entry = Entry {
-        seq,
-        message,
+fn head(insert: &InsertCommand, receiver: &Receiver, groups: Groups) -> EntryHead {
+    EntryHead {
         qos: receiver.qos,
         retain: receiver.retain,
         subscription_identifiers: receiver.subscription_identifiers.clone(),
-        groups: receiver.groups.clone(),
-    };
-    Recent { entry, cost, body }
+        groups,
+        cost: insert.cost,
+        expires_at: insert.expires_at,
+    }
+}
+
+fn recent(seq: u64, head: EntryHead, message: Arc<Message>, body: Option<BodyId>) -> Recent {
+    let EntryHead { qos, retain, subscription_identifiers, groups, cost, .. } = head;
+    Recent { entry: Entry { seq, message, qos, retain, subscription_identifiers, groups }, cost, body }
 }
 
 /// Makes room for a new message in a queue, as the limits of the queue demand. Returns the outcome for the new message.

@@ -15,6 +15,7 @@ mod read;
 mod remote_nodes;
 mod reset;
 mod resume;
+mod returned;
 mod rollback;
 mod sources;
 mod spreading;
@@ -50,6 +51,7 @@ use changes::Changes;
 use inbox_api::{PendingWill, SessionVersion};
 use journal::Journal;
 use remote_nodes::RemoteNodes;
+use returned::Returning;
 use sources::Seen;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -75,8 +77,9 @@ pub(crate) struct State {
     will_gone: bool,
     /// Number of persistent sessions that are connected to each node process.
     holders: BTreeMap<NodeRun, u64>,
-    /// Ended sessions to which subscription routes may still exist.
+    /// Ended sessions to which subscription routes may still exist, and queues of [`returned`] messages.
     ended: BTreeMap<u64, EndedInbox>,
+    returning: Returning,
     /// Queues of ended sessions that are being removed, with the number of the next message to remove.
     doomed: BTreeMap<u64, u64>,
     /// Messages that are queued here and come from sessions in other ranges, by the number of the other session.
@@ -167,6 +170,7 @@ impl State {
             will_gone: false,
             holders: BTreeMap::new(),
             ended: BTreeMap::new(),
+            returning: Returning::default(),
             doomed: BTreeMap::new(),
             sources: BTreeMap::new(),
             adopted: false,
@@ -242,6 +246,7 @@ impl State {
             Command::ResumeExpiry { paused_at, from, max } => Ok(self.resume_expiry(cx, paused_at, (from, max), space)),
             Command::Expire { incarnations } => self.expire(cx, &incarnations, space),
             Command::Discard { version, seqs } => self.discard(cx, version, &seqs, space),
+            Command::Return { version, messages } => self.return_queued(cx, version, &messages, space),
             Command::Abandon { inbox, run, token, ends } => self.abandon(cx, &inbox, run, token, ends, space),
             Command::Adopt { lineage, incarnation, part, options } => {
                 self.adopt(cx, (lineage, incarnation), &part, options, space)

@@ -92,7 +92,8 @@ impl Spreader {
             return None;
         }
         let chosen = members.as_ref().map_or(&[][..], |members| &members.sessions);
-        let chosen: Vec<_> = receivers().filter(|receiver| chosen.contains(&receiver.incarnation)).cloned().collect();
+        let is_member = |it: &&InboxReceiver| !it.groups.is_empty() || chosen.contains(&it.incarnation);
+        let chosen: Vec<_> = receivers().filter(is_member).cloned().collect();
         Some(Published {
             inbox: inbox.clone(),
             version: *version,

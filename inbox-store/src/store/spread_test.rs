@@ -259,6 +259,36 @@ async fn a_shared_subscription_gets_a_qos_2_message_once_whoever_is_chosen_for_i
 }
 
 #[tokio::test]
+async fn a_qos_2_message_for_a_member_that_has_ended_is_returned_once_whatever_is_lost() {
+    // The member may also be a subscriber, and may share its range with one.
+    let cases = [(5, false), (1, false), (5, true)];
+    for (fates, (range, subscribes)) in (0..3_u64.pow(3)).flat_map(|fates| cases.map(|case| (fates, case))) {
+        let cluster = Cluster::new();
+        let name = name_in(0, 0);
+        let before = cluster.attach(0, attach(&name, 100)).await;
+        let mut sessions = cluster.sessions(&[1, range, 3], None).await;
+        sessions[1..].iter_mut().for_each(|(member, _)| member.groups = crate::testing::groups(1));
+        let end = Attach { clean_start: true, node: run(1), ..attach(sessions[1].0.client.as_str(), 0) };
+        cluster.stores[1].attach(end).await.unwrap();
+        let mut first = shared(&name, before, &sessions[0], Some(&sessions[1]));
+        if let (true, Origin::Inbound { members, .. }) = (subscribes, &mut first.origin) {
+            *members = Some(ChosenMembers::default());
+        }
+        cluster.fates.store(fates, Ordering::Relaxed);
+        drop(cluster.stores[0].insert(first).await);
+
+        let version = cluster.attach(1, attach(&name, 100)).await;
+        for _ in 0..2 {
+            cluster.stores[1].insert(shared(&name, version, &sessions[0], Some(&sessions[2]))).await.unwrap();
+        }
+        // The second member gets the message if the first choice was not stored.
+        let (returned, direct) = (cluster.count_keys(KeyKind::Ended), cluster.queues(&sessions[2..]).await[0].len());
+        assert_eq!((returned + direct, cluster.count_keys(KeyKind::Entry)), (1, 2), "{fates}, {range}, {subscribes}");
+        cluster.check();
+    }
+}
+
+#[tokio::test]
 async fn a_qos_2_message_whose_members_are_stored_does_not_fail_as_if_nothing_had_changed() {
     let cluster = Cluster::new();
     let name = name_in(0, 0);

@@ -69,6 +69,17 @@ impl Node {
         self.inbox.rolled_back_at(inbox).is_some_and(|at| is_brought_back(below, inbox, incarnation, at))
     }
 
+    /// Like [`Self::is_revived`], for a session that has ended. Its messages can outlast the deletion of their tenant
+    /// without any recovery.
+    pub(crate) fn is_of_deleted_tenant(&self, inbox: &ClientKey, incarnation: u64) -> Result<bool, InboxError> {
+        if !self.routes_belong_to(&inbox.tenant, self.tenants.generation(&inbox.tenant)) {
+            return Err(InboxError::Unavailable { cause: "this node is reloading the tenants".to_owned() });
+        }
+        let recovered_at = self.inbox.rolled_back_at(inbox).unwrap_or(WallMs(u64::MAX));
+        let deleted = self.tenants.deleted.load();
+        Ok(deleted.get(&inbox.tenant).is_some_and(|below| is_brought_back(below, inbox, incarnation, recovered_at)))
+    }
+
     /// Connects a client to its stored session, or to a new one if that is revived.
     pub(crate) async fn attach_unless_revived(&self, attach: Attach) -> Result<Attached, AttachError> {
         if !self.tenants.deleted.load().contains_key(&attach.inbox.tenant) {

@@ -109,6 +109,25 @@ async fn the_will_and_the_jobs_of_a_revived_session_reach_nobody() {
     assert_eq!(new.payload().await, "own");
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_late_job_for_a_member_of_a_deleted_tenant_reaches_no_member_of_the_next_one() {
+    let cluster = Cluster::start(1).await;
+    let (node, inboxes) = (&cluster.members[0].node, &cluster.members[0].to_inboxes);
+    cluster.connect(0, persistent(Version::V5, "old")).await.subscribe("$share/g/jobs", QoS::AtLeastOnce).await;
+    let mut publisher = cluster.connect(0, clean(Version::V5, "publisher")).await;
+    inboxes.doom("secret", Fate::Late);
+    publisher.send(Packet::Publish(publish("jobs", "secret", QoS::AtLeastOnce, 1))).await;
+    until("the member is chosen", || inboxes.has_come()).await;
+    cluster.connect(0, clean(Version::V5, "old")).await;
+    node.tenants.deleted.store(Arc::new(HashMap::from([(TenantId::default(), node.inbox.next_incarnations())])));
+    let mut new = cluster.connect(0, clean(Version::V5, "new")).await;
+    new.subscribe("$share/g/jobs", QoS::AtLeastOnce).await;
+    inboxes.release().await;
+    until_dropped(node, counters::SESSION_ENDED).await;
+    new.publish(publish("jobs", "own", QoS::AtLeastOnce, 1)).await;
+    assert_eq!(new.payload().await, "own");
+}
+
 #[tokio::test]
 async fn a_deletion_from_a_recovery_that_is_being_undone_removes_no_retained_message() {
     let cluster = Cluster::start(1).await;

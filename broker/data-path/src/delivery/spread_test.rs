@@ -56,6 +56,26 @@ async fn a_shared_subscription_gets_a_repeated_message_with_qos_2_once() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn another_member_gets_a_repeated_job_whose_first_member_has_ended() {
+    let cluster = Cluster::start_spread(2).await;
+    let [id, first, second] =
+        [(5, "publisher"), (1, "first"), (2, "second")].map(|(at, name)| client_in(&cluster, at, name));
+    cluster.connect(0, persistent(Version::V5, first)).await.subscribe("$share/group/t", QoS::ExactlyOnce).await;
+    // The choice is stored, but the range of the member refuses the job.
+    cluster.ranges[1].lead(None);
+    let mut publisher = cluster.connect(0, persistent(Version::V4, id)).await;
+    assert_eq!(publisher.publish(publish("t", "job", QoS::ExactlyOnce, 7)).await, None);
+    cluster.ranges[1].lead(Some(1));
+    let mut second = cluster.connect(0, persistent(Version::V5, second)).await;
+    second.subscribe("$share/group/t", QoS::ExactlyOnce).await;
+    cluster.connect(0, clean(Version::V5, first)).await;
+    let mut publisher = cluster.connect(1, persistent(Version::V4, id)).await;
+    let answer = publisher.publish(Publish { dup: true, ..publish("t", "job", QoS::ExactlyOnce, 7) }).await;
+    assert!(matches!(answer, Some(Packet::PubRec(_))), "{answer:?}");
+    assert_eq!(second.payload().await, "job");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_message_with_qos_2_reaches_sessions_in_all_ranges_once_although_its_publisher_changes_over() {
     let cluster = Cluster::start_spread(2).await;
     let mut subscribers = Vec::new();

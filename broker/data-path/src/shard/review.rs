@@ -399,13 +399,15 @@ impl Withdrawal<'_> {
     }
 
     /// Removes the queued messages that only denied subscriptions match. That includes those below `sent_upto`, which
-    /// may never have been sent. Another member gets those of a shared subscription. Adds a message to `abandoned` once
-    /// its removal is committed, if the client may hold its packet id. Begins at the number `from`, and returns the
-    /// number at which to continue.
+    /// may never have been sent. Another member gets those of a shared subscription, also if they stay. Adds a message
+    /// to `abandoned` once its removal is committed, if the client may hold its packet id. Begins at the number `from`,
+    /// and returns the number at which to continue.
     async fn drop_messages(&self, mut from: u64, abandoned: &mut Vec<u64>) -> Result<u64, InboxError> {
         let Self { shard, id, version, session, denied, kept, .. } = self;
         let node = &shard.node;
-        let member = Member::new((*id).clone(), Giver::Connected(*version), Filters::new(denied.iter().cloned()));
+        let filters = Filters::new(denied.iter().cloned());
+        let groups: HashSet<_> = filters.groups().collect();
+        let member = Member::new((*id).clone(), Giver::Connected(*version), filters);
         // A connection has not sent a message that it has begun to pass on.
         let sent_upto =
             |entry: &Entry| if session.leaving.binary_search(&entry.seq).is_ok() { 0 } else { session.sent_upto };
@@ -418,10 +420,20 @@ impl Withdrawal<'_> {
             let mut entries = node.inbox.fetch(id, *version, from, PAGE, PAGE_BYTES).await?;
             let Some(last) = entries.last() else { return Ok(from) };
             from = last.seq + 1;
-            entries.retain(|entry| {
-                any_matches(denied, &entry.message.topic)
-                    && !kept.iter().any(|it| entry.groups.fits(it, &entry.message))
-            });
+            let stays = |entry: &mut Entry| {
+                !any_matches(denied, &entry.message.topic)
+                    || kept.iter().any(|it| entry.groups.fits(it, &entry.message))
+            };
+            // A QoS 2 message that may have been sent must not go to another client [MQTT-4.8.2-5].
+            let returned: Vec<_> = entries
+                .extract_if(.., stays)
+                .filter(|entry| entry.qos < QoS::ExactlyOnce || entry.seq >= session.sent_upto)
+                .map(|mut entry| (entry.seq, entry.groups.extract(|id| groups.contains(&id))))
+                .filter(|(_, groups)| !groups.is_empty())
+                .collect();
+            if !returned.is_empty() {
+                node.inbox.return_queued(id, *version, &returned).await?;
+            }
             let (passings, lost): (Vec<_>, Vec<u64>) =
                 entries.iter().map(|entry| member.pass_on_withdrawn(node, entry, sent_upto(entry))).unzip();
             let settled = Passing::settle_all(node, passings).await;
@@ -449,7 +461,7 @@ mod tests {
     use super::{PRECHECK_LASTS, Precheck, complete, review_regularly};
     use crate::records::counters;
     use crate::shard::detach_test::with_will;
-    use crate::testing::{Cluster, Device, Fate, clean, persistent, publish, until};
+    use crate::testing::{Cluster, Device, Fate, Member, clean, persistent, publish, until};
     use async_trait::async_trait;
     use base_kv_api::RangeId;
     use base_types::{ClientId, ClientKey, QoS, SubscriptionFilter, SubscriptionOptions, TenantId, WallMs};
@@ -592,6 +604,7 @@ mod tests {
             policy.denies.store(false, Ordering::Relaxed);
             inboxes.release().await;
             assert!(matches!(publisher.answer().await, Some(Packet::PubAck(_))));
+            until("no message is returned", || cluster.members[0].node.inbox.stats().ended == 0).await;
             publish_all(&cluster, &["open", "secret"]).await;
             assert_eq!(cluster.connect(0, persistent(Version::V5, "device")).await.payload().await, "open");
             let first = cluster.connect(0, persistent(Version::V5, "other")).await.payload().await;
@@ -673,6 +686,33 @@ mod tests {
         assert_eq!(device.next_message().await, None);
         policy.denies.store(false, Ordering::Relaxed);
         assert_eq!(cluster.connect(0, persistent(Version::V5, "other")).await.payload().await, "secret");
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_withdrawn_member_that_keeps_a_job_for_another_subscription_returns_it_to_the_group() {
+        for kept in ["#", "$share/second/#"] {
+            let (cluster, policy) = start().await;
+            let Member { node, to_inboxes, .. } = &cluster.members[0];
+            subscribe_and_leave(&cluster, "device", &["$share/group/secret", kept]).await;
+            let mut publisher = cluster.connect(0, clean(Version::V5, "writer")).await;
+            publisher.publish(publish("secret", "queued", QoS::AtLeastOnce, 1)).await;
+            to_inboxes.doom("in flight", Fate::Late);
+            publisher.send(Packet::Publish(publish("secret", "in flight", QoS::AtLeastOnce, 2))).await;
+            until("the message is routed", || to_inboxes.has_come()).await;
+            subscribe_and_leave(&cluster, "other", &["$share/group/secret"]).await;
+            policy.denies.store(true, Ordering::Relaxed);
+            cluster.connect(0, persistent(Version::V5, "device")).await.closed().await;
+            to_inboxes.release().await;
+            assert!(matches!(publisher.answer().await, Some(Packet::PubAck(_))));
+            until("the jobs are passed on", || node.inbox.stats().ended == 0).await;
+            let queued = |id| node.inbox.view(&key(id), 0, 0).unwrap().unwrap().summary.messages;
+            assert_eq!(["device", "other"].map(queued), [2, 2], "{kept}");
+
+            // The end of the session doesn't give them to the group again.
+            cluster.connect(0, clean(Version::V5, "device")).await;
+            until("the session is removed", || node.inbox.stats().ended == 0).await;
+            assert_eq!(queued("other"), 2, "{kept}");
+        }
     }
 
     /// Leaves a session as the crash of its node does. Its queue has three messages on `secret`, and one on `open`.

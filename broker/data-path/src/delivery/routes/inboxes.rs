@@ -340,8 +340,12 @@ pub async fn run_ended(node: Arc<Node>, mut ended: mpsc::Receiver<Ended>, stop: 
         sessions.retain(|ended| node.inbox.incarnation(&ended.inbox) != Some(ended.incarnation));
         let all: Vec<_> = sessions.iter().map(|ended| (ended.inbox.clone(), ended.incarnation)).collect();
         let members: Vec<_> = sessions.iter().map(Ended::as_member).collect();
-        let removed = node.dist.retire(sessions.drain(..).flat_map(Ended::into_routes).collect()).await;
-        let mut settled = removed.map_err(|error| error.to_string());
+        let routes: Vec<_> = sessions.drain(..).flat_map(Ended::into_routes).collect();
+        // Either way, this node then knows all members that have subscribed before the messages were left.
+        let mut settled = match routes.is_empty() {
+            true => node.dist.catch_up().await.then_some(()).ok_or("the route store has no leader".to_owned()),
+            false => node.dist.retire(routes).await.map_err(|error| error.to_string()),
+        };
         for member in members {
             if settled.is_ok() {
                 settled = member.pass_on_left(&node).await.map_err(|error| error.to_string());

@@ -1,5 +1,5 @@
-//! Chooses another member of a shared subscription if the session of the chosen one ends, or loses the subscription,
-//! before the message is queued.
+//! Chooses another member of a shared subscription if the session of the chosen one ends before the message is queued.
+//! This is needed only while a node runs release 0.3.0. Afterwards the session store keeps such a message.
 
 use super::Picked;
 use super::handover::TRIES;
@@ -8,16 +8,18 @@ use crate::records::counters;
 use base_types::{ClientKey, Message, QoS, TenantId};
 use inbox_api::{GroupId, InboxError, InboxFuture, InboxReceiver, Insert, InsertOutcome, Origin};
 use std::sync::Arc;
-use stream_api::StreamId;
 
 impl Node {
-    /// Queues a message. If the session of a chosen member has ended, the result waits until another member has it.
+    /// Queues a message. If the session of a chosen member has ended, another member gets it.
     pub(crate) fn queue(self: &Arc<Self>, insert: Insert) -> InboxFuture<Vec<InsertOutcome>> {
-        if !insert.has_members() {
+        if !insert.has_members() || self.inbox.records_groups() {
             return self.inbox.insert(insert);
         }
         let generation = self.tenants.generation(&insert.tenant);
-        let (node, queued) = (Arc::clone(self), self.inbox.insert(insert.clone()));
+        // The upgrade may end at any moment, and then the store must not pass the message on too.
+        let mut plain = insert.clone();
+        plain.forget_groups();
+        let (node, queued) = (Arc::clone(self), self.inbox.insert(plain));
         Box::pin(async move {
             let outcomes = queued.await?;
             let missed = outcomes.iter().filter(|outcome| **outcome == InsertOutcome::NoInbox).count();
@@ -32,7 +34,7 @@ impl Node {
         })
     }
 
-    /// Replaces the chosen members that are among the `missed` receivers whose session or subscription did not exist.
+    /// Replaces the chosen members that are among the `missed` receivers whose session did not exist.
     async fn replace_ended(
         self: &Arc<Self>,
         insert: &Insert,
@@ -42,17 +44,7 @@ impl Node {
         let Insert { tenant, message, receivers, .. } = insert;
         self.inbox.linearize().await.map_err(|_| InboxError::Unknown)?;
         let key = |it: &InboxReceiver| ClientKey { tenant: tenant.clone(), client: it.client.clone() };
-        let (living, mut ended): (Vec<_>, Vec<_>) =
-            receivers.iter().partition(|it| self.inbox.may_live(&key(it), it.incarnation));
-        if ended.len() < missed {
-            for receiver in living.into_iter().filter(|it| StreamId::split(it.incarnation).is_none()) {
-                let subscriptions = self.inbox.subscriptions_of(&key(receiver), receiver.incarnation).await?;
-                if !subscriptions.iter().any(|(filter, _)| receiver.groups.fits(filter, message)) {
-                    ended.push(receiver);
-                }
-            }
-            self.catch_up_with_members().await?;
-        }
+        let ended: Vec<_> = receivers.iter().filter(|it| !self.inbox.may_live(&key(it), it.incarnation)).collect();
         // With several ranges, the retry of a QoS 2 message goes to the member that was chosen first. If that one is
         // gone, nothing tells whether an earlier attempt has replaced it.
         if message.qos == QoS::ExactlyOnce && self.inbox.is_spread() && ended.len() < missed {
@@ -112,6 +104,7 @@ mod tests {
     use crate::testing::{Cluster, Fate, clean, persistent, publish, until};
     use base_types::QoS;
     use mqtt_codec::{Packet, Version};
+    use std::sync::atomic::Ordering;
 
     #[tokio::test]
     async fn a_job_for_a_group_whose_last_session_has_ended_counts_as_that() {
@@ -121,7 +114,8 @@ mod tests {
         member.to_routes.doom("leaving", Fate::Late);
         let mut successor = cluster.connect(0, clean(Version::V5, "leaving")).await;
         successor.publish(publish("jobs", "job", QoS::AtLeastOnce, 1)).await;
-        assert_eq!(member.node.metrics.node().dropped.get(counters::SESSION_ENDED), 1);
+        member.to_routes.release().await;
+        until("the job is counted", || member.node.metrics.node().dropped.get(counters::SESSION_ENDED) == 1).await;
     }
 
     #[tokio::test]
@@ -142,9 +136,11 @@ mod tests {
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_message_for_a_member_whose_session_ends_meanwhile_goes_to_another() {
-        for qos in [QoS::AtLeastOnce, QoS::ExactlyOnce] {
+        let cases = [QoS::AtLeastOnce, QoS::ExactlyOnce].map(|qos| [(qos, false), (qos, true)]);
+        for (qos, is_mixed) in cases.into_iter().flatten() {
             let cluster = Cluster::start(1).await;
             let inboxes = &cluster.members[0].to_inboxes;
+            inboxes.is_mixed.store(is_mixed, Ordering::Relaxed);
             cluster.connect(0, persistent(Version::V5, "leaving")).await.subscribe("$share/g/jobs", qos).await;
             let mut publisher = cluster.connect(0, persistent(Version::V5, "publisher")).await;
             inboxes.doom("first", Fate::Late);
@@ -156,8 +152,9 @@ mod tests {
             cluster.connect(0, clean(Version::V5, "leaving")).await;
             inboxes.release().await;
             publisher.answer().await;
-            publisher.publish(publish("end", "end", qos, 2)).await;
             assert_eq!(other.payload().await, "first");
+            until("no message is returned", || cluster.members[0].node.inbox.stats().ended == 0).await;
+            publisher.publish(publish("end", "end", qos, 2)).await;
             assert_eq!(other.payload().await, "end");
         }
     }

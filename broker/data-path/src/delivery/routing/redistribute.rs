@@ -11,7 +11,7 @@ use crate::delivery::routing::handover::{Candidates, Doubt, Handover, Passing};
 use crate::records::counters;
 use base_types::{ClientKey, Message, QoS, SharedFilter, SubscriptionFilter, TopicFilter, TopicName};
 use bytestring::ByteString;
-use inbox_api::{Entry, Giver, Groups, InboxError, Origin, copy_number};
+use inbox_api::{Entry, Giver, GroupId, Groups, InboxError, Origin, copy_number};
 use std::collections::HashSet;
 use std::sync::Arc;
 
@@ -43,6 +43,10 @@ impl Filters {
 
     pub(crate) fn has_shared(&self) -> bool {
         !self.shared.is_empty()
+    }
+
+    pub(crate) fn groups(&self) -> impl Iterator<Item = GroupId> {
+        self.shared.iter().map(GroupId::of)
     }
 
     /// Returns the group to which a message on this topic belongs, if it came from a shared subscription.
@@ -137,15 +141,15 @@ impl Member {
         (passing, lost)
     }
 
-    /// Passes on the queue of an ended session. Call it after the subscription routes of the session are removed. It
-    /// may be called again after an error, because the store gives each message away only once.
+    /// Passes on the queue of an ended session, or of returned messages. Call it after the subscription routes of the
+    /// session are removed. It may be called again after an error, because the store gives each message away only once.
     pub(crate) async fn pass_on_left(&self, node: &Arc<Node>) -> Result<(), InboxError> {
         let mut from = 0;
         loop {
             let left = node.inbox.left_behind(&self.inbox, self.giver.incarnation(), from).await?;
             let Some(last) = left.entries.last() else { return Ok(()) };
             from = last.seq + 1;
-            if node.is_revived(&self.inbox, self.giver.incarnation()) {
+            if node.is_of_deleted_tenant(&self.inbox, left.returned_by.unwrap_or(self.giver.incarnation()))? {
                 node.metrics.node().dropped.add(counters::SESSION_ENDED, left.entries.len() as u64);
                 continue;
             }
