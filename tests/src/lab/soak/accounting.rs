@@ -236,6 +236,9 @@ pub(super) fn leave_group(site: &mut Site<'_>) -> io::Result<()> {
     const GROUP: &str = "$share/workers/data";
     /// DISCONNECT with a Session Expiry Interval of 0.
     const END_SESSION: [u8; 9] = [0xe0, 7, 0, 5, 0x11, 0, 0, 0, 0];
+    if site.step.is("jobs", "retried") {
+        return super::groups::end_before_retry(site);
+    }
     if site.step.is("qos", "2") {
         return super::groups::end_sessions(site);
     }

@@ -62,7 +62,7 @@ impl Step {
     /// Returns whether each node needs a file system of its own.
     pub(super) fn needs_disks(&self) -> bool {
         self.kind.name == "bridge-on-full-disks"
-            || self.get("jobs") == "in-power-cut"
+            || ["in-power-cut", "retried"].contains(&self.get("jobs"))
             || self.kind.fault().is_some_and(FaultKind::needs_disk)
     }
 
@@ -327,7 +327,7 @@ pub(super) static KINDS: &[Kind] = &[
         &[("limit", &["kept", "raised", "lowered", "memory"]), ("then", &["nothing", "upgrade-check"])],
     ),
     action("restart-with-own-rules", Queues, accounting::restart_with_own_rules, &[]),
-    action("leave-group", Queues, accounting::leave_group, &[("qos", &["1", "2"])]),
+    action("leave-group", Queues, accounting::leave_group, &[("qos", &["1", "2"]), ("jobs", &["queued", "retried"])]),
     action(
         "bridge",
         Queues,

@@ -24,6 +24,8 @@ const FILTER: &str = "$share/workers/jobs/#";
 const TOPIC: &str = "jobs/x";
 /// Member that stays, and may receive all jobs.
 const WORKER: &str = "worker";
+/// Member whose session ends.
+const LEAVER: &str = "leaver";
 /// Members whose JWTs deny [`TOPIC`]. With eight ranges, each of them and the worker are in different ones.
 const DENIED: [&str; 2] = ["denied-1", "denied-2"];
 /// Number of members that leave.
@@ -71,6 +73,21 @@ fn join(member: &mut Client, qos: u8) -> io::Result<()> {
         code if code == qos => Ok(()),
         code => Err(io::Error::other(format!("the subscription to {FILTER} got the code {code:#x}"))),
     }
+}
+
+fn single_job(job: &str, dup: bool) -> Vec<u8> {
+    let (mut packet, topic, payload) = (Vec::new(), TOPIC.as_bytes(), job.as_bytes());
+    wire::publish(&mut packet, Level::V4, &wire::Publish { dup, qos: 2, retain: false, packet_id: 1, topic, payload });
+    packet
+}
+
+/// Returns the node that leads the range of a client's session if there are eight ranges, and otherwise any node.
+fn leader_for(site: &mut Site<'_>, client: &str) -> io::Result<usize> {
+    let (any, range) = (site.draw_working()?, format!("{}@", Division::Spread.range_of(client)));
+    let leads = |node: &usize| {
+        site.cluster.ranges(*node).is_ok_and(|ranges| ranges.iter().any(|it| it.led && it.id.starts_with(&range)))
+    };
+    Ok(site.working().into_iter().find(leads).unwrap_or(any))
 }
 
 impl Group {
@@ -185,6 +202,29 @@ impl Group {
         login(mqtt, &self.tenant, Connect::persistent(Level::V5, WORKER))
     }
 
+    fn connect_leaver(&self, mqtt: SocketAddr) -> io::Result<Client> {
+        login(mqtt, &self.tenant, Connect::persistent(Level::V5, LEAVER))
+    }
+
+    /// Connects the publisher of a single job. The broker can't refuse a message with MQTT 3.1.1, which would end its
+    /// exchange.
+    fn connect_publisher(&self, mqtt: SocketAddr, job: &str) -> io::Result<Client> {
+        login(mqtt, &self.tenant, Connect::persistent(Level::V4, job))
+    }
+
+    /// Sends a job again, unless it is acknowledged.
+    fn repeat(&self, mqtt: SocketAddr, job: &str) -> io::Result<()> {
+        if self.tally().acknowledged.iter().any(|known| known == job) {
+            return Ok(());
+        }
+        let mut publisher = self.connect_publisher(mqtt, job)?;
+        publisher.send(&single_job(job, true))?;
+        publisher.wait("a PUBREC", |incoming| {
+            matches!(incoming, Incoming::Ack(AckKind::PubRec, ..))
+                .then(|| self.tally().acknowledged.push(job.to_owned()))
+        })
+    }
+
     /// Connects the worker until its queue is empty and no more jobs arrive.
     fn work(&self, mqtt: SocketAddr, api: SocketAddr) -> io::Result<()> {
         let mut worker = self.connect_worker(mqtt)?;
@@ -275,6 +315,33 @@ pub(super) fn end_sessions(site: &mut Site<'_>) -> io::Result<()> {
     })
 }
 
+/// Publishes jobs for the only member while the leader of its range fails, and ends its session before the publishers
+/// retry. The worker, which has joined in between, must get each job once.
+pub(super) fn end_before_retry(site: &mut Site<'_>) -> io::Result<()> {
+    let jobs: Vec<_> = (0..16).map(|number| format!("job-{number}")).collect();
+    let group = site.without_fault(|site| {
+        let group = Group { is_exact: true, ..Group::without_worker(site, Group::connect_leaver)? };
+        let leader = leader_for(site, LEAVER)?;
+        let mqtt = site.cluster.mqtt(site.working().into_iter().find(|node| *node != leader).unwrap_or(leader));
+        let names = jobs.clone();
+        let mut publishers = group.retry(site, move |group, _, _| {
+            names.iter().map(|job| group.connect_publisher(mqtt, job)).collect::<io::Result<Vec<_>>>()
+        })?;
+        site.cluster.stop(leader)?;
+        // A publisher that has lost its connection retries like the others.
+        publishers.iter_mut().zip(&jobs).for_each(|(publisher, job)| drop(publisher.send(&single_job(job, false))));
+        thread::sleep(IDLE);
+        drop(publishers);
+        site.strike(FaultKind::PowerCut, leader, Duration::from_secs(1))?;
+        site.outlast_fault()?;
+        site.until_healthy().map(|()| group)
+    })?;
+    group.add_member(site, 2, Group::connect_worker)?;
+    group.retry(site, |group, mqtt, _| login(mqtt, &group.tenant, Connect::clean(Level::V5, LEAVER)).map(drop))?;
+    group.retry(site, move |group, mqtt, _| jobs.iter().try_for_each(|job| group.repeat(mqtt, job)))?;
+    group.collect(site, &[WORKER], |_, _| Ok(Vec::new()))
+}
+
 /// Ends the session of a member with jobs, brings it back with its earlier queue, and ends it again with new jobs. The
 /// worker must get these too, although its range remembers other jobs from the same places in that queue.
 pub(super) fn end_revived_session(site: &mut Site<'_>) -> io::Result<()> {
@@ -344,11 +411,7 @@ pub(super) fn deny_queued_jobs(site: &mut Site<'_>) -> io::Result<()> {
 /// Connects the second denied member to the leader of the worker's range, and cuts the power of that node a moment
 /// later. The inserts for the worker can then be lost, while another leader commits the removals.
 fn cut_power_while_passing(site: &mut Site<'_>, group: &Group) -> io::Result<()> {
-    let (any, range) = (site.draw_working()?, format!("{}@", Division::Spread.range_of(WORKER)));
-    let leads = |node: &usize| {
-        site.cluster.ranges(*node).is_ok_and(|ranges| ranges.iter().any(|it| it.led && it.id.starts_with(&range)))
-    };
-    let node = site.working().into_iter().find(leads).unwrap_or(any);
+    let node = leader_for(site, WORKER)?;
     let (mqtt, mut member) = (site.cluster.mqtt(node), Err(io::Error::other("no attempt")));
     site.until(TIMEOUT, |_| {
         member = group.connect_denied(mqtt, DENIED[1]);
@@ -393,12 +456,9 @@ pub(super) fn deny_at_renewal(site: &mut Site<'_>) -> io::Result<()> {
 /// Makes a backup just after the session of a member with many jobs has ended. The worker must get them all, and again
 /// after its tenant is deleted and restored.
 pub(super) fn restore_left_jobs(site: &mut Site<'_>) -> io::Result<()> {
-    const LEAVER: &str = "leaver";
     let file = site.fresh_file();
     let group = site.without_fault(|site| {
-        let group = Group::without_worker(site, |group, mqtt| {
-            login(mqtt, &group.tenant, Connect::persistent(Level::V5, LEAVER))
-        })?;
+        let group = Group::without_worker(site, Group::connect_leaver)?;
         // Repeated bursts must not overflow a queue.
         site.insist(&["tenant", "set", &group.tenant, "SessionInboxSize=1000000"])?;
         group.queue(site, 3_000)?;
