@@ -26,9 +26,11 @@ use crate::schema::subscription::{self, Due};
 use crate::streams::StreamCommand;
 use crate::transfer::adoption::Part;
 use base_types::wire::{Reader, WireError, put_prefixed, put_varint};
-use base_types::{ClientKey, Incarnation, NodeId, NodeRun, PacketId, SubscriptionFilter, SubscriptionOptions, WallMs};
+use base_types::{
+    ClientKey, Incarnation, NodeId, NodeRun, PacketId, QoS, SubscriptionFilter, SubscriptionOptions, WallMs,
+};
 use bytes::{BufMut, Bytes};
-use inbox_api::{Attach, Commit, Detach, Freeing, Giver, Groups, InboxReceiver, SessionVersion, WillFate};
+use inbox_api::{Attach, Commit, Detach, Freeing, Giver, Groups, InboxReceiver, SessionVersion, Surplus, WillFate};
 
 const FORMAT: u8 = 1;
 
@@ -86,7 +88,7 @@ const ASSIGN_CONNECTED: u8 = 35;
 const ASSIGN_ENDED: u8 = 36;
 const BEGIN_UNSUBSCRIBE: u8 = 37;
 /// Needs [`GROUPS_FORMAT`].
-const RETURN: u8 = 38;
+const TRIM: u8 = 38;
 
 /// First format version of the Raft log with [`DEFER_WILLS`] and [`RESUME_EXPIRY`].
 pub(crate) const RESTORE_END_FORMAT: u32 = 5;
@@ -218,10 +220,10 @@ pub(crate) enum Command {
         version: SessionVersion,
         seqs: Vec<u64>,
     },
-    /// Returns queued messages, by their numbers, to shared subscriptions that their session has lost.
-    Return {
+    /// Removes from queued messages, by their numbers, what only withdrawn subscriptions have called for.
+    Trim {
         version: SessionVersion,
-        messages: Vec<(u64, Groups)>,
+        messages: Vec<(u64, Surplus)>,
     },
     /// Undoes a command that connected a client to its session ([`Command::Attach`]), because the caller never learned
     /// the outcome. If the client has connected again since, nothing changes. If the undone command created the
@@ -549,21 +551,25 @@ pub(crate) fn discard(version: SessionVersion, seqs: &[u64]) -> Bytes {
     out.into()
 }
 
-pub(crate) fn return_queued(version: SessionVersion, messages: &[(u64, Groups)]) -> Bytes {
-    let mut out = begin(RETURN, 24 + 16 * messages.len());
+pub(crate) fn trim(version: SessionVersion, messages: &[(u64, Surplus)]) -> Bytes {
+    let mut out = begin(TRIM, 24 + 20 * messages.len());
     put_version(&mut out, version);
     put_varint(&mut out, messages.len() as u64);
-    for (seq, groups) in messages {
+    for (seq, Surplus { above, subscription_identifiers, groups }) in messages {
         put_varint(&mut out, *seq);
+        out.put_u8(above.map_or(0, u8::from));
+        put_numbers(&mut out, subscription_identifiers.iter().map(|&id| u64::from(id)));
         out.put_u8(groups.is_recorded().into());
         groups.encode_to(&mut out);
     }
     out.into()
 }
 
-fn read_returned(r: &mut Reader) -> Result<(u64, Groups), WireError> {
-    let (seq, is_recorded) = (r.varint()?, r.u8()? != 0);
-    Ok((seq, Groups::decode(r, is_recorded)?))
+fn read_surplus(r: &mut Reader) -> Result<(u64, Surplus), WireError> {
+    let (seq, above) = (r.varint()?, Some(QoS::try_from(r.u8()?)?));
+    let subscription_identifiers = read_list(r, |r| read_u32(r, "a subscription identifier"))?;
+    let is_recorded = r.u8()? != 0;
+    Ok((seq, Surplus { above, subscription_identifiers, groups: Groups::decode(r, is_recorded)? }))
 }
 
 pub(crate) fn abandon(inbox: &ClientKey, run: NodeRun, token: u64) -> Bytes {
@@ -695,7 +701,7 @@ impl Command {
             RESUME_EXPIRY => Self::ResumeExpiry { paused_at: WallMs(r.varint()?), from: r.varint()?, max: r.varint()? },
             EXPIRE => Self::Expire { incarnations: read_list(&mut r, Reader::varint)? },
             DISCARD => Self::Discard { version: read_version(&mut r)?, seqs: read_list(&mut r, Reader::varint)? },
-            RETURN => Self::Return { version: read_version(&mut r)?, messages: read_list(&mut r, read_returned)? },
+            TRIM => Self::Trim { version: read_version(&mut r)?, messages: read_list(&mut r, read_surplus)? },
             kind @ (ABANDON | ABANDON_KEPT) => {
                 let (inbox, run, token) = (read_inbox(&mut r)?, read_run(&mut r)?, r.varint()?);
                 Self::Abandon { inbox, run, token, ends: kind == ABANDON }

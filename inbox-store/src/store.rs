@@ -29,9 +29,9 @@ use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use inbox_api::QueueFill;
 use inbox_api::{
-    Attach, AttachError, Attached, Commit, Detach, DropCause, Entry, Giver, Groups, InboxError, InboxFuture,
-    InboxListener, InboxStats, InboxSummary, InboxView, Insert, InsertOutcome, LeftBehind, Origin, Ownership,
-    SessionVersion, SubscriptionPage,
+    Attach, AttachError, Attached, Commit, Detach, DropCause, Entry, Giver, InboxError, InboxFuture, InboxListener,
+    InboxStats, InboxSummary, InboxView, Insert, InsertOutcome, LeftBehind, Origin, Ownership, SessionVersion,
+    SubscriptionPage, Surplus,
 };
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::RangeInclusive;
@@ -362,18 +362,18 @@ impl InboxStore {
         self.dispatch(filters, |filters| self.range_of(inbox).unsubscribe(version, filters, true)).await
     }
 
-    /// Returns queued messages, by their numbers, to some of the shared subscriptions in [`Entry::groups`], whose other
-    /// members then get them. The messages stay in the queue for the session's other subscriptions.
+    /// Removes from queued messages, by their numbers, what only withdrawn subscriptions have called for. Other members
+    /// of the shared ones get these messages too. Does nothing while a node runs release 0.3.0.
     ///
     /// # Errors
     /// As [`Self::unsubscribe`].
-    pub async fn return_queued(
+    pub async fn trim(
         &self,
         inbox: &ClientKey,
         version: SessionVersion,
-        messages: &[(u64, Groups)],
+        messages: &[(u64, Surplus)],
     ) -> Result<(), InboxError> {
-        self.dispatch((), |()| self.range_of(inbox).return_queued(version, messages)).await
+        self.dispatch((), |()| self.range_of(inbox).trim(version, messages)).await
     }
 
     /// Returns whether the store records [`InboxReceiver::groups`](inbox_api::InboxReceiver::groups), and keeps the

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 /// Hash that identifies a shared subscription among those that match a topic. Its name may be far larger than a
 /// message.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct GroupId(u64);
 
 impl GroupId {

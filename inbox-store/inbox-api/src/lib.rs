@@ -13,6 +13,7 @@
 mod groups;
 mod listener;
 mod state;
+mod surplus;
 mod view;
 mod will;
 
@@ -23,6 +24,7 @@ pub use state::{
     InboxReceiver, InboxStats, InboxSummary, Insert, InsertOutcome, LeftBehind, Origin, Ownership, PACKET_IDS,
     QueueFill, QueueLimits, SessionRules, SessionVersion, SubscriptionCount, packet_id_of, spanning,
 };
+pub use surplus::Surplus;
 pub use view::InboxView;
 pub use will::{DEFERRED_SECS, PendingWill, WillFate, WillSender};
 

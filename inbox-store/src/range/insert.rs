@@ -8,7 +8,7 @@ use crate::reply::{self, Assigned, Numbered};
 use base_types::{Chain, Message, PacketId, QoS, TenantId, WallMs};
 use bytes::Bytes;
 use inbox_api::{
-    Giver, Groups, InboxError, InboxFuture, InboxReceiver, Insert, InsertOutcome, Origin, QueueLimits, SessionVersion,
+    Giver, InboxError, InboxFuture, InboxReceiver, Insert, InsertOutcome, Origin, QueueLimits, SessionVersion, Surplus,
 };
 use std::sync::atomic::Ordering;
 
@@ -158,12 +158,11 @@ impl SessionRange {
         self.send(command::assign(giver, seq, receiver, gone, is_upgraded), reply::read_assigned)
     }
 
-    pub(crate) async fn return_queued(
-        &self,
-        version: SessionVersion,
-        messages: &[(u64, Groups)],
-    ) -> Result<(), InboxError> {
-        reply::read_done(self.change(command::return_queued(version, messages)).await?)
+    pub(crate) async fn trim(&self, version: SessionVersion, messages: &[(u64, Surplus)]) -> Result<(), InboxError> {
+        if messages.is_empty() || !self.range.may_write(command::GROUPS_FORMAT) {
+            return Ok(());
+        }
+        reply::read_done(self.change(command::trim(version, messages)).await?)
     }
 
     /// Forgets messages from sessions in other ranges that have ended.

@@ -1,5 +1,6 @@
 //! Queueing of messages for persistent sessions, within the limits of their queues, and for partitions of streams.
 
+use super::withdrawal::{Accepts, remove_surplus};
 use super::{Notice, State};
 use crate::command::{CommandOrigin, InsertCommand, Receiver};
 use crate::inbox::{Inbox, NewEntry};
@@ -15,7 +16,7 @@ use crate::tail::Recent;
 use base_kv_api::{ApplyCx, KvError, KvSpace};
 use base_types::{ClientKey, Message, QoS, WallMs};
 use bytes::Bytes;
-use inbox_api::{DropCause, Entry, FullPolicy, Groups, InsertOutcome};
+use inbox_api::{DropCause, Entry, FullPolicy, InsertOutcome};
 use std::sync::Arc;
 use stream_api::StreamId;
 
@@ -44,7 +45,7 @@ impl State {
                 let mut is_there = insert.receivers.is_empty();
                 for receiver in &insert.receivers {
                     if let Some(inbox) = self.inboxes.get(&receiver.incarnation) {
-                        is_there |= inbox.accepts(cx, insert, receiver, space)?.is_some();
+                        is_there |= inbox.accepts(cx, insert, receiver, space)? != Accepts::Nothing;
                     }
                 }
                 if !is_there {
@@ -102,8 +103,8 @@ impl State {
             let recovered_at = insert.context.recovered_at.map(|at| self.last_loss(at)).max(inherited);
             let found = self.inboxes.get_mut(&receiver.incarnation);
             let found = found.filter(|inbox| inbox.tag == receiver.tag && inbox.id.tenant == insert.tenant);
-            let lost = found.as_ref().map(|inbox| inbox.accepts(cx, insert, receiver, space)).transpose()?.flatten();
-            let (Some(inbox), Some(lost)) = (found, lost) else {
+            let accepts = found.as_ref().map_or(Ok(Accepts::Nothing), |it| it.accepts(cx, insert, receiver, space))?;
+            let Some(inbox) = found.filter(|_| accepts != Accepts::Nothing) else {
                 match receiver.returns_as {
                     Some(_) => {
                         returned.push((receiver, receiver.groups.clone()));
@@ -113,9 +114,9 @@ impl State {
                 }
                 continue;
             };
-            let mut groups = receiver.groups.clone();
-            if !lost.is_empty() {
-                returned.push((receiver, groups.extract(|id| lost.ids().contains(&id))));
+            let mut head = head_of(insert, receiver);
+            if let Accepts::Without(surplus) = &accepts {
+                returned.push((receiver, remove_surplus(&mut head, surplus)));
             }
             // Do this before the new message gets a number that a lost message may have had.
             if recovered_at.is_some_and(|at| inbox.note_rollback(at.0)) {
@@ -147,7 +148,7 @@ impl State {
                 Some(body.id)
             };
             let new = NewEntry {
-                head: head(insert, receiver, groups),
+                head,
                 body: shared.map_or_else(|| EntryBody::Inline(insert.body.clone()), EntryBody::Shared),
             };
             let seq = inbox.push(&new, &mut self.ledger, &mut self.scratch, space);
@@ -171,9 +172,15 @@ impl State {
             self.ledger.release(body.id, body.unused, insert.cost, space)?;
         }
         for (receiver, groups) in returned {
-            let Some(client) = &receiver.returns_as else { continue };
+            let Some(client) = receiver.returns_as.as_ref().filter(|_| !groups.is_empty()) else { continue };
             let member = (ClientKey { tenant: insert.tenant.clone(), client: client.detached() }, receiver.incarnation);
-            self.keep_returned(cx, member, head(insert, receiver, groups), insert.body.clone(), space);
+            self.keep_returned(
+                cx,
+                member,
+                EntryHead { groups, ..head_of(insert, receiver) },
+                insert.body.clone(),
+                space,
+            );
         }
         Ok(outcomes)
     }
@@ -222,12 +229,12 @@ struct SharedBody {
     unused: u64,
 }
 
-fn head(insert: &InsertCommand, receiver: &Receiver, groups: Groups) -> EntryHead {
+fn head_of(insert: &InsertCommand, receiver: &Receiver) -> EntryHead {
     EntryHead {
         qos: receiver.qos,
         retain: receiver.retain,
         subscription_identifiers: receiver.subscription_identifiers.clone(),
-        groups,
+        groups: receiver.groups.clone(),
         cost: insert.cost,
         expires_at: insert.expires_at,
     }

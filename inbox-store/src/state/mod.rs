@@ -246,7 +246,7 @@ impl State {
             Command::ResumeExpiry { paused_at, from, max } => Ok(self.resume_expiry(cx, paused_at, (from, max), space)),
             Command::Expire { incarnations } => self.expire(cx, &incarnations, space),
             Command::Discard { version, seqs } => self.discard(cx, version, &seqs, space),
-            Command::Return { version, messages } => self.return_queued(cx, version, &messages, space),
+            Command::Trim { version, messages } => self.trim(cx, version, &messages, space),
             Command::Abandon { inbox, run, token, ends } => self.abandon(cx, &inbox, run, token, ends, space),
             Command::Adopt { lineage, incarnation, part, options } => {
                 self.adopt(cx, (lineage, incarnation), &part, options, space)

@@ -5,16 +5,12 @@
 
 use super::{EndedInbox, State, Timer};
 use crate::command::client_tag;
-use crate::corrupt;
-use crate::inbox::missing;
-use crate::reply;
-use crate::schema::body;
 use crate::schema::ended::{self, RemainingQueue};
 use crate::schema::entry::{self, EntryBody, EntryHead};
-use base_kv_api::{ApplyCx, KvError, KvSpace};
+use base_kv_api::{ApplyCx, KvSpace};
 use base_types::{ClientKey, QoS, WallMs};
 use bytes::Bytes;
-use inbox_api::{Groups, RANGES, SessionVersion};
+use inbox_api::RANGES;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -60,43 +56,5 @@ impl State {
         self.ended.insert(number, EndedInbox { id: Arc::new(id.clone()), subscriptions: 0, left, tell_at: WallMs(0) });
         self.set_timer(WallMs(0), Timer::Ended(number));
         number
-    }
-
-    /// Returns queued messages to the given shared subscriptions. They stay in the queue for the session's other
-    /// subscriptions. Repeating the command changes nothing.
-    pub(super) fn return_queued(
-        &mut self,
-        cx: &ApplyCx,
-        version: SessionVersion,
-        messages: &[(u64, Groups)],
-        space: &mut dyn KvSpace,
-    ) -> Result<Bytes, KvError> {
-        let Some(inbox) = self.owned(version) else { return Ok(reply::fenced()) };
-        let member = ((*inbox.id).clone(), version.incarnation);
-        // A handover that has begun identifies its copies by their position in the groups of the entry.
-        let leaving = inbox.leaving.seqs();
-        let stays = |seq: u64| inbox.seqs.contains(seq) && leaving.binary_search(&seq).is_err();
-        let messages: Vec<_> = messages.iter().filter(|(seq, _)| stays(*seq)).collect();
-        // The entries in memory have the old groups.
-        let last = inbox.seqs.next() - 1;
-        self.remember(version.incarnation, last, None);
-        for (seq, groups) in messages {
-            let key = entry::key(version.incarnation, *seq);
-            let value = space.get(&key)?.ok_or_else(missing)?;
-            let (mut head, stored) = entry::decode(value).map_err(corrupt("read a queued message"))?;
-            let groups = head.groups.extract(|id| groups.ids().contains(&id));
-            if groups.is_empty() {
-                continue;
-            }
-            self.scratch.clear();
-            entry::encode(&head, &stored, &mut self.scratch);
-            space.put(&key, &self.scratch);
-            let message = match stored {
-                EntryBody::Inline(message) => message,
-                EntryBody::Shared(id) => space.get(&body::key(id))?.ok_or_else(missing)?,
-            };
-            self.keep_returned(cx, member.clone(), EntryHead { groups, ..head }, message, space);
-        }
-        Ok(reply::done())
     }
 }

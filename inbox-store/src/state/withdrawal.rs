@@ -1,16 +1,28 @@
-//! Keeps messages out of a session that were routed to it before their subscription was withdrawn, but arrive later.
+//! Keeps the messages of a withdrawn subscription from its session: those that were routed earlier but arrive later,
+//! and those that stay queued for another subscription.
 
+use super::State;
 use crate::command::{InsertCommand, Receiver};
-use crate::corrupt;
-use crate::inbox::Inbox;
-use crate::schema::{KeyKind, all_below, subscription};
+use crate::inbox::{Inbox, missing};
+use crate::schema::entry::{self, EntryBody, EntryHead};
+use crate::schema::{KeyKind, all_below, body, subscription};
+use crate::{corrupt, reply};
 use base_kv_api::{ApplyCx, KvError, KvRead, KvSpace, Visit};
-use base_types::{Message, SubscriptionFilter, WallMs};
-use inbox_api::{GroupId, Groups};
+use base_types::{Message, QoS, WallMs};
+use bytes::Bytes;
+use inbox_api::{Groups, SessionVersion, Surplus};
 
 /// Time after a withdrawal for which each message has to match a subscription of its session. It is far longer than
 /// any request between nodes can wait.
 const CHECK_SECS: u64 = 300;
+
+/// Part of a new message that a session takes.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Accepts {
+    All,
+    Without(Surplus),
+    Nothing,
+}
 
 impl Inbox {
     /// Begins or prolongs the checks of [`Self::accepts`], if a command is part of a withdrawal.
@@ -21,39 +33,85 @@ impl Inbox {
         }
     }
 
-    /// Returns `None` if this session has just had a subscription withdrawn, and no other one calls for the message.
-    /// Otherwise returns those shared subscriptions of the receiver that the session has lost.
+    /// Returns what this session takes of a message. Only the time after a withdrawal needs a check.
     pub(super) fn accepts(
         &self,
         cx: &ApplyCx,
         insert: &InsertCommand,
         receiver: &Receiver,
         keys: &dyn KvRead,
-    ) -> Result<Option<Groups>, KvError> {
+    ) -> Result<Accepts, KvError> {
         if self.record.withdrawn_at.is_none_or(|at| at.plus_secs(CHECK_SECS) < cx.stamped) {
-            return Ok(Some(Groups::NONE));
+            return Ok(Accepts::All);
         }
-        let Ok(message) = Message::decode(insert.body.clone()) else { return Ok(Some(Groups::NONE)) };
+        let Ok(message) = Message::decode(insert.body.clone()) else { return Ok(Accepts::All) };
         let all = all_below(KeyKind::Subscription, receiver.incarnation);
-        let (mut is_wanted, mut lost, mut result) = (false, receiver.groups.clone(), Ok(()));
+        let (mut surplus, mut result) = (Surplus::whole(&receiver.subscription_identifiers, &receiver.groups), Ok(()));
         // A withdrawal that has lost its connection counts no more, because the next one may be allowed again.
         let connection = Some(self.record.version.attach);
         keys.scan(&all.start..&all.end, &mut |key, value| {
             result = subscription::decode_key(key).and_then(|filter| {
-                if receiver.groups.fits(&filter, &message)
-                    && subscription::decode_all(value)?.withdrawn_by != connection
-                {
-                    is_wanted = true;
-                    if let SubscriptionFilter::Shared(shared) = &filter {
-                        drop(lost.extract(|id| id == GroupId::of(shared)));
+                if receiver.groups.fits(&filter, &message) {
+                    let stored = subscription::decode_all(value)?;
+                    if stored.withdrawn_by != connection {
+                        surplus.subtract(&filter, stored.options);
                     }
                 }
                 Ok(())
             });
-            if result.is_err() || is_wanted && lost.is_empty() { Visit::Enough } else { Visit::More }
+            if result.is_err() || surplus.is_nothing(receiver.qos) { Visit::Enough } else { Visit::More }
         })?;
         result.map_err(corrupt("read a subscription"))?;
         // A message that another session gives away is meant only for its shared subscription.
-        Ok((is_wanted && (lost.is_empty() || receiver.returns_as.is_some())).then_some(lost))
+        let is_refused = !surplus.groups.is_empty() && receiver.returns_as.is_none();
+        Ok(match surplus {
+            _ if is_refused || surplus.is_all(receiver.qos) => Accepts::Nothing,
+            surplus => Accepts::Without(surplus),
+        })
     }
+}
+
+impl State {
+    /// Removes a surplus from each of these queued messages. Repeating the command changes nothing.
+    pub(super) fn trim(
+        &mut self,
+        cx: &ApplyCx,
+        version: SessionVersion,
+        messages: &[(u64, Surplus)],
+        space: &mut dyn KvSpace,
+    ) -> Result<Bytes, KvError> {
+        let Some(inbox) = self.owned(version) else { return Ok(reply::fenced()) };
+        let member = ((*inbox.id).clone(), version.incarnation);
+        // A handover that has begun identifies its copies by their position in the groups of the entry.
+        let leaving = inbox.leaving.seqs();
+        let stays = |seq: u64| inbox.seqs.contains(seq) && leaving.binary_search(&seq).is_err();
+        let messages: Vec<_> = messages.iter().filter(|(seq, _)| stays(*seq)).collect();
+        // The entries in memory would keep their surplus.
+        let last = inbox.seqs.next() - 1;
+        self.remember(version.incarnation, last, None);
+        for (seq, surplus) in messages {
+            let key = entry::key(version.incarnation, *seq);
+            let value = space.get(&key)?.ok_or_else(missing)?;
+            let (mut head, stored) = entry::decode(value).map_err(corrupt("read a queued message"))?;
+            let groups = remove_surplus(&mut head, surplus);
+            self.scratch.clear();
+            entry::encode(&head, &stored, &mut self.scratch);
+            space.put(&key, &self.scratch);
+            if !groups.is_empty() {
+                let message = match stored {
+                    EntryBody::Inline(message) => message,
+                    EntryBody::Shared(id) => space.get(&body::key(id))?.ok_or_else(missing)?,
+                };
+                self.keep_returned(cx, member.clone(), EntryHead { groups, ..head }, message, space);
+            }
+        }
+        Ok(reply::done())
+    }
+}
+
+/// Returns the shared subscriptions that the entry has lost.
+pub(super) fn remove_surplus(head: &mut EntryHead, surplus: &Surplus) -> Groups {
+    head.qos = head.qos.min(surplus.above.unwrap_or(QoS::AtMostOnce));
+    head.subscription_identifiers.retain(|id| !surplus.subscription_identifiers.contains(id));
+    head.groups.extract(|id| surplus.groups.ids().contains(&id))
 }

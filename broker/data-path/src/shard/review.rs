@@ -12,7 +12,7 @@ use crate::records::refusals::Reason;
 use base_kv_api::RangeId;
 use base_types::{ClientKey, QoS, SubscriptionFilter, SubscriptionOptions, TopicName};
 use futures_util::{StreamExt, stream};
-use inbox_api::{Attached, Commit, Entry, Giver, InboxError, PACKET_IDS, SessionVersion, WillFate};
+use inbox_api::{Attached, Commit, Entry, Giver, InboxError, PACKET_IDS, SessionVersion, Surplus, WillFate};
 use mqtt_auth::{Action, Answers, Principal, Ruling};
 use mqtt_codec::ReasonCode;
 use mqtt_session::{Event, SubscribeEntry};
@@ -316,7 +316,7 @@ impl Shard {
         for (index, SubscribeEntry { filter, options }) in entries.into_iter().enumerate() {
             let is_denied = rulings.get(index) == Some(&Ruling::Denied) || permissions.revokes(&filter, options.qos);
             denies_qos_2 |= is_denied && options.qos == QoS::ExactlyOnce;
-            if is_denied { &mut denied } else { &mut kept }.push(filter);
+            if is_denied { denied.push(filter) } else { kept.push((filter, options)) }
         }
         if denied.is_empty() && !rulings.contains(&Ruling::Undecided) {
             return Review::Passed;
@@ -382,7 +382,7 @@ struct Withdrawal<'a> {
     lineage: Option<RangeId>,
     session: &'a Attached,
     denied: Vec<SubscriptionFilter>,
-    kept: Vec<SubscriptionFilter>,
+    kept: Vec<(SubscriptionFilter, SubscriptionOptions)>,
 }
 
 impl Withdrawal<'_> {
@@ -403,11 +403,9 @@ impl Withdrawal<'_> {
     /// to `abandoned` once its removal is committed, if the client may hold its packet id. Begins at the number `from`,
     /// and returns the number at which to continue.
     async fn drop_messages(&self, mut from: u64, abandoned: &mut Vec<u64>) -> Result<u64, InboxError> {
-        let Self { shard, id, version, session, denied, kept, .. } = self;
+        let Self { shard, id, version, session, denied, .. } = self;
         let node = &shard.node;
-        let filters = Filters::new(denied.iter().cloned());
-        let groups: HashSet<_> = filters.groups().collect();
-        let member = Member::new((*id).clone(), Giver::Connected(*version), filters);
+        let member = Member::new((*id).clone(), Giver::Connected(*version), Filters::new(denied.iter().cloned()));
         // A connection has not sent a message that it has begun to pass on.
         let sent_upto =
             |entry: &Entry| if session.leaving.binary_search(&entry.seq).is_ok() { 0 } else { session.sent_upto };
@@ -420,20 +418,8 @@ impl Withdrawal<'_> {
             let mut entries = node.inbox.fetch(id, *version, from, PAGE, PAGE_BYTES).await?;
             let Some(last) = entries.last() else { return Ok(from) };
             from = last.seq + 1;
-            let stays = |entry: &mut Entry| {
-                !any_matches(denied, &entry.message.topic)
-                    || kept.iter().any(|it| entry.groups.fits(it, &entry.message))
-            };
-            // A QoS 2 message that may have been sent must not go to another client [MQTT-4.8.2-5].
-            let returned: Vec<_> = entries
-                .extract_if(.., stays)
-                .filter(|entry| entry.qos < QoS::ExactlyOnce || entry.seq >= session.sent_upto)
-                .map(|mut entry| (entry.seq, entry.groups.extract(|id| groups.contains(&id))))
-                .filter(|(_, groups)| !groups.is_empty())
-                .collect();
-            if !returned.is_empty() {
-                node.inbox.return_queued(id, *version, &returned).await?;
-            }
+            entries.retain(|entry| any_matches(denied, &entry.message.topic));
+            node.inbox.trim(id, *version, &self.extract_staying(&mut entries)).await?;
             let (passings, lost): (Vec<_>, Vec<u64>) =
                 entries.iter().map(|entry| member.pass_on_withdrawn(node, entry, sent_upto(entry))).unzip();
             let settled = Passing::settle_all(node, passings).await;
@@ -449,6 +435,25 @@ impl Withdrawal<'_> {
             settled.result?;
             tokio::task::coop::consume_budget().await;
         }
+    }
+
+    /// Takes the messages from the list that a remaining subscription keeps, and returns those with a surplus.
+    fn extract_staying(&self, entries: &mut Vec<Entry>) -> Vec<(u64, Surplus)> {
+        let mut trimmed = Vec::new();
+        entries.retain(|entry| {
+            let mut surplus = Surplus::whole(&entry.subscription_identifiers, &entry.groups);
+            for (filter, options) in self.kept.iter().filter(|(filter, _)| entry.groups.fits(filter, &entry.message)) {
+                surplus.subtract(filter, *options);
+            }
+            let leaves = surplus.is_all(entry.qos);
+            // A QoS 2 message that may have been sent keeps its QoS, and goes to no other client [MQTT-4.8.2-5].
+            let is_fixed = entry.qos == QoS::ExactlyOnce && entry.seq < self.session.sent_upto;
+            if !leaves && !is_fixed && !surplus.is_nothing(entry.qos) {
+                trimmed.push((entry.seq, surplus));
+            }
+            leaves
+        });
+        trimmed
     }
 }
 
@@ -712,6 +717,38 @@ mod tests {
             cluster.connect(0, clean(Version::V5, "device")).await;
             until("the session is removed", || node.inbox.stats().ended == 0).await;
             assert_eq!(queued("other"), 2, "{kept}");
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_message_that_stays_after_a_withdrawal_is_delivered_as_the_remaining_subscription_asks() {
+        let cases =
+            ["secret", "$share/group/secret"].map(|denied| [(denied, QoS::AtMostOnce), (denied, QoS::AtLeastOnce)]);
+        for (denied, qos) in cases.into_iter().flatten() {
+            let (cluster, policy) = start().await;
+            let inboxes = &cluster.members[0].to_inboxes;
+            let mut device = cluster.connect(0, persistent(Version::V5, "device")).await;
+            device.subscribe_with_identifier(denied, QoS::ExactlyOnce, 7).await;
+            device.subscribe_with_identifier("+", qos, 9).await;
+            device.subscribe("end/end", QoS::AtLeastOnce).await;
+            drop(device);
+            subscribe_and_leave(&cluster, "device", &["other"]).await;
+            let mut publisher = cluster.connect(0, clean(Version::V5, "writer")).await;
+            publisher.publish(publish("secret", "queued", QoS::ExactlyOnce, 1)).await;
+            inboxes.doom("in flight", Fate::Late);
+            publisher.send(Packet::Publish(publish("secret", "in flight", QoS::ExactlyOnce, 2))).await;
+            until("the message is routed", || inboxes.has_come()).await;
+            policy.denies.store(true, Ordering::Relaxed);
+            cluster.connect(0, persistent(Version::V5, "device")).await.closed().await;
+            inboxes.release().await;
+            publisher.answer().await;
+            publish_all(&cluster, &["end/end"]).await;
+            let mut device = cluster.connect(0, persistent(Version::V5, "device")).await;
+            for _ in 0..2 * u8::from(qos) {
+                let message = device.next_message().await.unwrap();
+                assert_eq!((message.qos, &message.subscription_identifiers[..]), (qos, &[9][..]));
+            }
+            assert_eq!(device.payload().await, "end/end", "{denied}");
         }
     }
 

@@ -55,6 +55,15 @@ fn plain_filter(filter: &'static str, qos: QoS) -> SubscribeFilter {
     SubscribeFilter { filter: filter.into(), qos, no_local: false, retain_as_published: false, retain_handling }
 }
 
+fn identified(filter: &'static str, qos: QoS, identifier: u16) -> Packet {
+    Packet::Subscribe(Subscribe {
+        packet_id: PacketId::new(identifier).unwrap(),
+        subscription_identifier: std::num::NonZeroU32::new(u32::from(identifier)),
+        user_properties: Vec::new(),
+        filters: vec![plain_filter(filter, qos)],
+    })
+}
+
 impl Device {
     /// Connects to a node and sends a CONNECT without waiting for the CONNACK.
     pub async fn begin(to: SocketAddr, connect: Connect) -> Self {
@@ -142,21 +151,18 @@ impl Device {
     /// Sends one SUBSCRIBE with QoS 1 for each filter and subscription identifier, all in one write. Waits for the
     /// SUBACKs.
     pub async fn subscribe_with_identifiers(&mut self, subscriptions: &[(&'static str, u16)]) {
-        let packets: Vec<_> = subscriptions
-            .iter()
-            .map(|&(filter, identifier)| {
-                Packet::Subscribe(Subscribe {
-                    packet_id: PacketId::new(identifier).unwrap(),
-                    subscription_identifier: std::num::NonZeroU32::new(u32::from(identifier)),
-                    user_properties: Vec::new(),
-                    filters: vec![plain_filter(filter, QoS::AtLeastOnce)],
-                })
-            })
-            .collect();
+        let packets: Vec<_> =
+            subscriptions.iter().map(|&(filter, id)| identified(filter, QoS::AtLeastOnce, id)).collect();
         self.send_together(packets).await;
         for _ in subscriptions {
             assert!(matches!(self.answer().await, Some(Packet::SubAck(_))));
         }
+    }
+
+    /// Subscribes with a subscription identifier, and waits for the SUBACK.
+    pub async fn subscribe_with_identifier(&mut self, filter: &'static str, qos: QoS, identifier: u16) {
+        self.send(identified(filter, qos, identifier)).await;
+        assert!(matches!(self.answer().await, Some(Packet::SubAck(_))));
     }
 
     /// Sends a SUBSCRIBE without waiting for the SUBACK.

@@ -11,7 +11,7 @@ use crate::delivery::routing::handover::{Candidates, Doubt, Handover, Passing};
 use crate::records::counters;
 use base_types::{ClientKey, Message, QoS, SharedFilter, SubscriptionFilter, TopicFilter, TopicName};
 use bytestring::ByteString;
-use inbox_api::{Entry, Giver, GroupId, Groups, InboxError, Origin, copy_number};
+use inbox_api::{Entry, Giver, Groups, InboxError, Origin, copy_number};
 use std::collections::HashSet;
 use std::sync::Arc;
 
@@ -43,10 +43,6 @@ impl Filters {
 
     pub(crate) fn has_shared(&self) -> bool {
         !self.shared.is_empty()
-    }
-
-    pub(crate) fn groups(&self) -> impl Iterator<Item = GroupId> {
-        self.shared.iter().map(GroupId::of)
     }
 
     /// Returns the group to which a message on this topic belongs, if it came from a shared subscription.
