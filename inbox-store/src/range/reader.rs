@@ -1,5 +1,6 @@
 //! Reads message queues for connections: from memory at once, or from disk on other threads.
 
+use super::read_disk::EXPIRED_PER_READ;
 use crate::coproc::Shared;
 use crate::remote::follow::fetch_from_leader;
 use crate::tail::Page;
@@ -8,6 +9,7 @@ use base_kv_api::{KvError, KvRead, RangeClient};
 use base_types::{ClientKey, Clock};
 use inbox_api::{Entry, InboxError, InboxFuture, SessionVersion};
 use parking_lot::Mutex;
+use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::runtime::Handle;
@@ -46,7 +48,7 @@ pub(crate) struct Request {
 impl QueueReader {
     pub(super) fn fetch(self: &Arc<Self>, request: Request) -> InboxFuture<Vec<Entry>> {
         if self.threads.is_none() {
-            return Box::pin(std::future::ready(self.read(&request)));
+            return Box::pin(std::future::ready(self.read_here(request)));
         }
         if let Some(result) = self.read_memory(&request) {
             return Box::pin(std::future::ready(result));
@@ -77,9 +79,23 @@ impl QueueReader {
         base_task::critical("queue reader").spawn_blocking_on(runtime, work).await.map_err(unavailable)?
     }
 
-    async fn read_in_turn(self: &Arc<Self>, request: Request) -> Result<Vec<Entry>, InboxError> {
-        let reader = Arc::clone(self);
-        self.in_turn(move || reader.read(&request)).await
+    async fn read_in_turn(self: &Arc<Self>, mut request: Request) -> Result<Vec<Entry>, InboxError> {
+        loop {
+            let (reader, this) = (Arc::clone(self), request.clone());
+            match self.in_turn(move || reader.read(&this)).await? {
+                ControlFlow::Break(entries) => return Ok(entries),
+                ControlFlow::Continue(next) => request.from_seq = next,
+            }
+        }
+    }
+
+    fn read_here(&self, mut request: Request) -> Result<Vec<Entry>, InboxError> {
+        loop {
+            match self.read(&request)? {
+                ControlFlow::Break(entries) => return Ok(entries),
+                ControlFlow::Continue(next) => request.from_seq = next,
+            }
+        }
     }
 
     /// Calls `with` with a snapshot of the replica, in turn with the reads of queues.
@@ -116,8 +132,9 @@ impl QueueReader {
         Some(Ok(plan.cached.entries))
     }
 
-    /// Reads messages from disk and memory. Blocks.
-    fn read(&self, request: &Request) -> Result<Vec<Entry>, InboxError> {
+    /// Reads messages from disk and memory. Blocks. If it finds only a long run of expired ones, it returns the number
+    /// at which to continue, because an empty result would look like the end of the queue.
+    fn read(&self, request: &Request) -> Result<ControlFlow<Vec<Entry>, u64>, InboxError> {
         let &Request { version, from_seq, max, max_bytes, .. } = request;
         let now = self.clock.wall();
         let plan = self.shared.state.lock().plan_fetch(version, from_seq, Page::new(max, max_bytes), now);
@@ -128,6 +145,10 @@ impl QueueReader {
             let expired = read.map_err(unavailable)?;
             let read_upto = page.entries.iter().map(|entry| entry.seq).chain(expired.iter().copied()).max();
             let read_upto = read_upto.unwrap_or(plan.disk.start.saturating_sub(1));
+            if page.entries.is_empty() && expired.len() >= EXPIRED_PER_READ {
+                self.report_expired(version, &expired);
+                return Ok(ControlFlow::Continue(read_upto + 1));
+            }
             plan.expired.extend(expired);
             let is_complete = {
                 let mut state = self.shared.state.lock();
@@ -143,7 +164,7 @@ impl QueueReader {
             plan.cached = page;
         }
         self.report_expired(version, &plan.expired);
-        Ok(plan.cached.entries)
+        Ok(ControlFlow::Break(plan.cached.entries))
     }
 
     /// Lets the timer task remove messages that have expired in their queue.

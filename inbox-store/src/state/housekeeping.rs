@@ -59,7 +59,7 @@ impl State {
         if removed {
             inbox.save_cursor(space);
         }
-        // A read of the queue stops after many expired entries, so notify the session again of the entries behind them.
+        // Release 0.3.0 stops a read after many expired entries, so notify the session of the entries behind them.
         if inbox.queue.messages > 0 && inbox.record.is_attached() {
             self.dirty.push(incarnation);
         }

@@ -53,7 +53,7 @@ async fn operators_see_one_session_in_full() {
 }
 
 #[tokio::test]
-async fn a_view_begins_after_any_number_of_expired_messages() {
+async fn a_view_and_a_fetch_begin_after_any_number_of_expired_messages() {
     let node = Node::new();
     let mut attach = attach("a", 100);
     attach.limits.messages = u64::MAX;
@@ -73,4 +73,7 @@ async fn a_view_begins_after_any_number_of_expired_messages() {
     assert_eq!(view(0, 10), [&b"first"[..], b"second", b"third"]);
     assert_eq!(view(0, 2), [&b"first"[..], b"second"]);
     assert_eq!(view(2, 1), [b"second"]);
+    // A new connection has no messages in memory.
+    let version = node.attach(crate::testing::attach("a", 100)).await;
+    assert_eq!(payloads(&node.store.fetch(&inbox("a"), version, 2, 1, 1 << 20).await.unwrap()), [b"second"]);
 }
