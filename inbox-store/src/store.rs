@@ -824,6 +824,19 @@ impl InboxStore {
         self.range_of(inbox).left_behind(incarnation, from_seq).await
     }
 
+    /// Returns a value that changes whenever a message moves from one queue to another ([`Origin::Left`]). Snapshots
+    /// of several ranges can all lack such a message, unless this value is the same before and after them. It is empty
+    /// with a single range, and while a node runs release 0.3.0.
+    ///
+    /// # Errors
+    /// When a range has no leader.
+    pub async fn handovers(&self) -> Result<Vec<u64>, InboxError> {
+        if !self.is_spread() || !self.records_groups() {
+            return Ok(Vec::new());
+        }
+        join_all(self.ranges().all().iter().map(|range| range.given_at())).await.into_iter().collect()
+    }
+
     /// Waits until this node knows everything about the sessions that was committed before the call.
     ///
     /// # Errors

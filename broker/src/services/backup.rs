@@ -79,7 +79,7 @@ const LAST: &str = "last";
 /// Number of blocks that may wait until the receiver takes them.
 const BLOCKS_WAITING: usize = 4;
 /// Time for which a backup waits for a moment at which each range has a leader, few retained messages change, and no
-/// ended session has messages for other members of its shared subscriptions.
+/// session is passing messages to other members of its shared subscriptions.
 const BEGINS_WITHIN: Duration = Duration::from_secs(8);
 const TRY_AGAIN: Duration = Duration::from_millis(250);
 
@@ -281,7 +281,7 @@ impl Source {
             Ok(true) => return,
             Ok(false) if self.without_quorum => "a node could not read its replicas of the sessions".to_owned(),
             Ok(false) => "too many retained messages change at the same time, a range of the sessions has no leader, \
-                          or ended sessions are passing on messages of shared subscriptions; try again later, or \
+                          or sessions are passing on messages of shared subscriptions; try again later, or \
                           save what is there with `--without-quorum`"
                 .to_owned(),
             Err(KvError { cause, .. }) => cause,
@@ -323,6 +323,8 @@ impl Source {
             // If the sessions are in several ranges, each one is read on the node that leads it.
             let (ranges, has_all) = node.inbox.replicas();
             let by_leaders = ranges > 1 || !has_all;
+            let handovers = || self.runtime.block_on(node.inbox.handovers()).map_err(failed);
+            let earlier = handovers()?;
             node.inbox.snapshot(if by_leaders { RangeChoice::Led } else { RangeChoice::All }, &mut |sessions| {
                 if sessions.has_left_messages()? {
                     return Ok(());
@@ -331,7 +333,7 @@ impl Source {
                 if by_leaders {
                     elsewhere =
                         self.runtime.block_on(Elsewhere::open(self.membership.as_ref(), &id, self.with_streams));
-                    if !elsewhere.completes(sessions.ranges(), ranges) {
+                    if !elsewhere.completes(sessions.ranges(), ranges) || handovers()? != earlier {
                         return Ok(());
                     }
                 }

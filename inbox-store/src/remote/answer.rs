@@ -56,6 +56,7 @@ impl Answerer for SessionRange {
                 Query::Received { inbox, packet_id } => query::time(self.know_received(&inbox, packet_id)),
                 Query::HasWill { version } => query::flag(self.shared().state.lock().has_will(version)),
                 Query::Stream(query) => self.answer_stream_query(query).await.map_err(failed)?,
+                Query::Given => query::index(self.shared().state.lock().given_at()),
                 Query::Spreading => query::spreading(self.shared().state.lock().spreading().as_ref()),
             })
         })

@@ -125,6 +125,14 @@ impl SessionRange {
         self.read_left(incarnation, from_seq).map_err(unavailable)
     }
 
+    pub(crate) async fn given_at(&self) -> Result<u64, InboxError> {
+        if self.range.is_remote() {
+            return ask(&*self.range, &Query::Given, query::read_index).await;
+        }
+        self.range.linearize().await.map_err(|error| InboxError::Unavailable { cause: error.to_string() })?;
+        Ok(self.handle.shared.state.lock().given_at())
+    }
+
     /// Returns whether these sessions have ended, and nothing is left of them from which messages may come.
     pub(crate) async fn are_finished(&self, incarnations: Vec<u64>) -> Result<Vec<bool>, InboxError> {
         if self.range.is_remote() {

@@ -29,6 +29,7 @@ const RECEIVED: u8 = 8;
 const SPREADING: u8 = 9;
 const HAS_WILL: u8 = 10;
 const STREAM: u8 = 11;
+const GIVEN: u8 = 12;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Query {
@@ -53,6 +54,8 @@ pub(crate) enum Query {
     HasWill { version: SessionVersion },
     /// Asks how far the sessions of the range have moved to new ranges.
     Spreading,
+    /// Asks when a session last gave a message away. Release 0.3.0 doesn't know this query.
+    Given,
     /// Asks about streams.
     Stream(StreamQuery),
 }
@@ -250,6 +253,7 @@ impl Query {
                 put_version(&mut out, *version);
             }
             Self::Spreading => begin(SPREADING),
+            Self::Given => begin(GIVEN),
             Self::Stream(query) => return stream_api::encode(query, vec![FORMAT, STREAM]).into(),
         }
         out.freeze()
@@ -286,6 +290,7 @@ impl Query {
             RECEIVED => Self::Received { inbox: read_inbox(&mut r)?, packet_id: read_packet_id(&mut r)? },
             HAS_WILL => Self::HasWill { version: read_version(&mut r)? },
             SPREADING => Self::Spreading,
+            GIVEN => Self::Given,
             other => return Err(WireError::Invalid { what: "the kind of a query", value: u64::from(other) }),
         };
         finish(r, query)
@@ -356,6 +361,15 @@ pub(crate) fn flag(flag: bool) -> Bytes {
 
 pub(crate) fn read_flag(bytes: Bytes) -> Result<bool, WireError> {
     Reader::new(bytes).u8().map(|flag| flag != 0)
+}
+
+/// Encodes the answer to [`Query::Given`].
+pub(crate) fn index(index: u64) -> Bytes {
+    Bytes::copy_from_slice(&index.to_be_bytes())
+}
+
+pub(crate) fn read_index(bytes: Bytes) -> Result<u64, WireError> {
+    Reader::new(bytes).u64()
 }
 
 /// Encodes the answer to [`Query::Finished`].
@@ -458,6 +472,7 @@ mod tests {
             Query::Subscriptions { after: Some(Bytes::from_static(b"key")), max: 7 },
             Query::Left { incarnation: 7, from_seq: 8 },
             Query::Finished { incarnations: vec![7, 1 << 40] },
+            Query::Given,
             Query::Received { inbox: inbox("c"), packet_id: PacketId::MAX },
         ] {
             let bytes = query.encode();

@@ -52,6 +52,11 @@ impl State {
         Ok(reply::assigned(&Assigned::To { chosen, settled }))
     }
 
+    /// Returns a number that changes whenever a session gives a message away.
+    pub(crate) fn given_at(&self) -> u64 {
+        self.given_at
+    }
+
     /// Returns whether a connection has lost its session. The next one may be sending the messages.
     pub(super) fn is_fenced(&mut self, giver: Giver) -> bool {
         matches!(giver, Giver::Connected(version) if self.owned(version).is_none())

@@ -55,6 +55,7 @@ impl State {
                 if !self.take_left(giver, seq, space)? {
                     return Ok(reply::all_repeated());
                 }
+                self.given_at = cx.index;
             }
         }
         Ok(reply::outcomes(&self.queue(cx, insert, None, space)?))

@@ -80,6 +80,8 @@ pub(crate) struct State {
     /// Ended sessions to which subscription routes may still exist, and queues of [`returned`] messages.
     ended: BTreeMap<u64, EndedInbox>,
     returning: Returning,
+    /// Index of the last log entry in which a session gave a message away, or 0 if none has since the state was loaded.
+    given_at: u64,
     /// Queues of ended sessions that are being removed, with the number of the next message to remove.
     doomed: BTreeMap<u64, u64>,
     /// Messages that are queued here and come from sessions in other ranges, by the number of the other session.
@@ -171,6 +173,7 @@ impl State {
             holders: BTreeMap::new(),
             ended: BTreeMap::new(),
             returning: Returning::default(),
+            given_at: 0,
             doomed: BTreeMap::new(),
             sources: BTreeMap::new(),
             adopted: false,

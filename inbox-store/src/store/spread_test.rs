@@ -643,6 +643,17 @@ async fn a_message_that_a_connection_gives_away_ends_up_in_one_queue_whatever_is
 }
 
 #[tokio::test]
+async fn a_backup_can_tell_that_a_message_has_moved_to_another_range() {
+    let cluster = Cluster::new();
+    let sessions = cluster.sessions(&[1, 5], None).await;
+    let earlier = cluster.stores[0].handovers().await;
+    cluster.stores[1].insert(insert(b"left", receivers(&sessions[..1]))).await.unwrap();
+    assert_eq!(cluster.stores[0].handovers().await, earlier);
+    cluster.stores[1].insert(given(&sessions[0], 1, &sessions[1])).await.unwrap();
+    assert_ne!(cluster.stores[0].handovers().await, earlier);
+}
+
+#[tokio::test]
 async fn a_connection_gives_messages_away_in_any_order_and_leaves_no_growing_record() {
     let cluster = Cluster::new();
     let [old, member] = <[Connected; 2]>::try_from(cluster.sessions(&[4, 6], None).await).unwrap();
