@@ -14,12 +14,13 @@ pub(crate) use self::insert::{
     CommandOrigin, GROUPS_FORMAT, InboundOrigin, InsertCommand, InsertContext, LIMITS_FORMAT, Receiver, SPAN_FORMAT,
     Span, WILL_PARTS_FORMAT, client_tag, discard_will, insert, insert_from,
 };
-pub(crate) use self::spread::{KnownSource, NumberCommand, Source, assign, forget, number};
+pub(crate) use self::spread::{KnownSource, NumberCommand, Source, assign, choose_for_will, forget, number};
 
 use self::attach::read_attach;
 use self::copy::{read_copy, read_insert_during, read_step};
 use self::insert::read_insert;
 use self::spread::{read_assign, read_forget, read_number};
+use crate::schema::assigned::read_receivers;
 use crate::schema::inbox::{client_id, read_u32, tenant_id};
 use crate::schema::lossless::Lossless;
 use crate::schema::subscription::{self, Due};
@@ -89,6 +90,8 @@ const ASSIGN_ENDED: u8 = 36;
 const BEGIN_UNSUBSCRIBE: u8 = 37;
 /// Needs [`GROUPS_FORMAT`].
 const TRIM: u8 = 38;
+/// Needs [`GROUPS_FORMAT`].
+const CHOOSE_FOR_WILL: u8 = 39;
 
 /// First format version of the Raft log with [`DEFER_WILLS`] and [`RESUME_EXPIRY`].
 pub(crate) const RESTORE_END_FORMAT: u32 = 5;
@@ -219,6 +222,11 @@ pub(crate) enum Command {
     Discard {
         version: SessionVersion,
         seqs: Vec<u64>,
+    },
+    /// Stores the members that shared subscriptions have chosen for a will, unless an earlier attempt has.
+    ChooseForWill {
+        version: SessionVersion,
+        members: Vec<InboxReceiver>,
     },
     /// Removes from queued messages, by their numbers, what only withdrawn subscriptions have called for.
     Trim {
@@ -701,6 +709,7 @@ impl Command {
             RESUME_EXPIRY => Self::ResumeExpiry { paused_at: WallMs(r.varint()?), from: r.varint()?, max: r.varint()? },
             EXPIRE => Self::Expire { incarnations: read_list(&mut r, Reader::varint)? },
             DISCARD => Self::Discard { version: read_version(&mut r)?, seqs: read_list(&mut r, Reader::varint)? },
+            CHOOSE_FOR_WILL => Self::ChooseForWill { version: read_version(&mut r)?, members: read_receivers(&mut r)? },
             TRIM => Self::Trim { version: read_version(&mut r)?, messages: read_list(&mut r, read_surplus)? },
             kind @ (ABANDON | ABANDON_KEPT) => {
                 let (inbox, run, token) = (read_inbox(&mut r)?, read_run(&mut r)?, r.varint()?);

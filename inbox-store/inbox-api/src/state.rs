@@ -259,6 +259,8 @@ pub enum Origin {
         inbox: ClientKey,
         /// Version of the session, as [`crate::InboxListener::will_due`] reported it.
         version: SessionVersion,
+        /// As for [`Self::Inbound`].
+        members: Option<ChosenMembers>,
     },
     /// A queued message that another member of a shared subscription gets instead. The insert deletes it from the old
     /// queue, so that only one receiver gets it. If it is gone already, the insert does nothing. If an interrupted
@@ -294,7 +296,7 @@ impl Giver {
     }
 }
 
-/// Members of shared subscriptions that were chosen for a QoS 2 message. If the publisher repeats the message, its node
+/// Members of shared subscriptions that were chosen for a QoS 2 message or a will. If the message is repeated, a node
 /// may choose other members. Then the first choice counts, so that each shared subscription gets the message once.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ChosenMembers {

@@ -2,8 +2,8 @@
 
 use super::insert::content_tag;
 use super::{
-    ASSIGN, ASSIGN_CONNECTED, ASSIGN_ENDED, Command, FORGET, NUMBER, NUMBER_RECOVERED, begin, put_version, read_list,
-    read_packet_id, read_version,
+    ASSIGN, ASSIGN_CONNECTED, ASSIGN_ENDED, CHOOSE_FOR_WILL, Command, FORGET, NUMBER, NUMBER_RECOVERED, begin,
+    put_version, read_list, read_packet_id, read_version,
 };
 use crate::schema::assigned::{put_receiver, put_receivers, read_receiver, read_receivers};
 use crate::schema::source::SourceKind;
@@ -71,6 +71,14 @@ pub(super) fn read_number(recovered_at: Option<WallMs>, r: &mut Reader) -> Resul
     let (version, packet_id) = (read_version(r)?, read_packet_id(r)?);
     let content = u32::from_be_bytes([r.u8()?, r.u8()?, r.u8()?, r.u8()?]);
     Ok(NumberCommand { version, packet_id, content, members: read_receivers(r)?, recovered_at })
+}
+
+/// Encodes the command that stores the persistent sessions that shared subscriptions have chosen for a will.
+pub(crate) fn choose_for_will(version: SessionVersion, members: &[InboxReceiver]) -> Bytes {
+    let mut out = begin(CHOOSE_FOR_WILL, 64);
+    put_version(&mut out, version);
+    put_receivers(&mut out, members);
+    out.into()
 }
 
 /// Encodes the command that chooses the receiver of a message that a session gives away, unless one was chosen before.

@@ -145,6 +145,20 @@ impl SessionRange {
         )
     }
 
+    pub(crate) fn records_groups(&self) -> bool {
+        self.range.may_write(command::GROUPS_FORMAT)
+    }
+
+    /// Stores the `members` that shared subscriptions have chosen for a will, unless an earlier attempt has. Returns
+    /// `None` if the will is published or cancelled already.
+    pub(crate) fn choose_for_will(
+        &self,
+        version: SessionVersion,
+        members: &[InboxReceiver],
+    ) -> InboxFuture<Option<Numbered>> {
+        self.send(command::choose_for_will(version, members), reply::read_numbered)
+    }
+
     /// Stores who gets a message that a session gives away. An earlier choice stays, unless the session with the number
     /// `gone` was chosen.
     pub(crate) fn assign(
@@ -159,7 +173,7 @@ impl SessionRange {
     }
 
     pub(crate) async fn trim(&self, version: SessionVersion, messages: &[(u64, Surplus)]) -> Result<(), InboxError> {
-        if messages.is_empty() || !self.range.may_write(command::GROUPS_FORMAT) {
+        if messages.is_empty() || !self.records_groups() {
             return Ok(());
         }
         reply::read_done(self.change(command::trim(version, messages)).await?)

@@ -51,6 +51,7 @@ pub(crate) enum KeyKind {
     Position = 19,
     Record = 20,
     Lossless = 21,
+    WillMembers = 22,
 }
 
 impl KeyKind {

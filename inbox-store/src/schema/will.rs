@@ -40,6 +40,12 @@ pub(crate) fn key(version: SessionVersion) -> [u8; 17] {
     numbered(KeyKind::Will, version.incarnation, version.attach)
 }
 
+/// Returns the key of the members that shared subscriptions have chosen for a will, if there are several ranges. Its
+/// value is a list of [receivers](super::assigned::put_receivers).
+pub(crate) fn members_key(version: SessionVersion) -> [u8; 17] {
+    numbered(KeyKind::WillMembers, version.incarnation, version.attach)
+}
+
 pub(crate) fn decode_key(key: &[u8]) -> Option<SessionVersion> {
     read_numbered(KeyKind::Will, key).map(|(incarnation, attach)| SessionVersion { incarnation, attach })
 }

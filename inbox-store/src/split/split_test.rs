@@ -316,7 +316,10 @@ async fn a_will_that_some_sessions_have_before_the_move_reaches_only_the_others_
     let detach = Detach { inbox: inbox("host"), version, expiry_secs: None, will: WillFate::Publish };
     cluster.stores[1].detach(detach).await.unwrap();
     let receivers: Vec<_> = sessions.iter().map(|(receiver, _)| receiver.clone()).collect();
-    let will = Insert { origin: Origin::Will { inbox: inbox("host"), version }, ..from("host", b"will", &receivers) };
+    let will = Insert {
+        origin: Origin::Will { inbox: inbox("host"), version, members: None },
+        ..from("host", b"will", &receivers)
+    };
     cluster.life.store(1, Ordering::Relaxed);
     assert!(cluster.stores[0].insert(will.clone()).await.is_err());
     cluster.life.store(i64::MAX, Ordering::Relaxed);
@@ -575,7 +578,7 @@ async fn a_will_that_was_queued_before_the_move_is_not_queued_again() {
     let store = &cluster.stores[1];
     let detach = Detach { inbox: inbox(&dead), version, expiry_secs: None, will: WillFate::Publish };
     store.detach(detach).await.unwrap();
-    let origin = Origin::Will { inbox: inbox(&dead), version };
+    let origin = Origin::Will { inbox: inbox(&dead), version, members: None };
     let will = Insert { origin, ..from(&dead, b"will", &[to(&watcher, watching.incarnation)]) };
     assert_eq!(store.insert(will.clone()).await, Ok(vec![InsertOutcome::Stored]));
     cluster.choose(0).await.unwrap();

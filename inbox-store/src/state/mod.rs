@@ -257,6 +257,7 @@ impl State {
             Command::SettleEnded { incarnations } => self.settle_ended(&incarnations, space),
             Command::Sweep { incarnation, max } => self.sweep(incarnation, max, space),
             Command::Number(command) => self.number(cx, &command, space),
+            Command::ChooseForWill { version, members } => self.choose_for_will(version, &members, space),
             Command::Assign { giver, seq, gone, receiver, is_numbered } => {
                 self.assign(cx, (giver, seq), receiver, gone, is_numbered, space)
             }

@@ -3,12 +3,16 @@
 
 use super::State;
 use crate::command::{InsertCommand, KnownSource, Source, Span};
-use crate::reply;
+use crate::corrupt;
+use crate::reply::{self, Numbered};
+use crate::schema::assigned::{put_receivers, read_receivers};
 use crate::schema::inbound::Progress;
 use crate::schema::source::{self, SourceKind};
+use crate::schema::will;
 use base_kv_api::{ApplyCx, KvError, KvSpace};
+use base_types::wire::Reader;
 use bytes::Bytes;
-use inbox_api::{DropCause, InsertOutcome, SessionVersion};
+use inbox_api::{DropCause, InboxReceiver, InsertOutcome, SessionVersion};
 use std::collections::BTreeMap;
 
 /// Messages from one source in another range.
@@ -88,12 +92,40 @@ impl State {
         Ok(reply::outcomes(&self.queue(cx, insert, progress, space)?))
     }
 
-    /// Deletes the progress of a will of this range, if it has any.
+    /// Stores the members that shared subscriptions have chosen for a will, or returns those of an earlier attempt.
+    pub(super) fn choose_for_will(
+        &mut self,
+        version: SessionVersion,
+        members: &[InboxReceiver],
+        space: &mut dyn KvSpace,
+    ) -> Result<Bytes, KvError> {
+        if !self.wills.contains_key(&version) {
+            return Ok(reply::numbered(None));
+        }
+        let key = will::members_key(version);
+        let first = space.get(&key)?.map(|value| read_receivers(&mut Reader::new(value))).transpose();
+        let first_members = first.map_err(corrupt("read the members that were chosen for a will"))?;
+        if first_members.is_none() {
+            let mut value = Vec::new();
+            put_receivers(&mut value, members);
+            space.put(&key, &value);
+        }
+        // Only a will with a progress has members to delete.
+        let SessionVersion { incarnation, attach: number } = version;
+        if self.sources.get(&(incarnation, SourceKind::Will)).is_none_or(|seen| !seen.messages.contains_key(&number)) {
+            let source = Source { incarnation, kind: SourceKind::Will, number, settled: 0 };
+            self.remember_source(&source, Some(Progress { upto: 0, is_accepted: true }), space);
+        }
+        Ok(reply::numbered(Some(&Numbered { first_members, ..Numbered::default() })))
+    }
+
+    /// Deletes the progress and the chosen members of a will of this range, if it has any.
     pub(super) fn forget_will_progress(&mut self, version: SessionVersion, space: &mut dyn KvSpace) {
         let id = (version.incarnation, SourceKind::Will);
         let Some(seen) = self.sources.get_mut(&id) else { return };
         if seen.messages.remove(&version.attach).is_some() {
             space.delete(&source::key(id, version.attach));
+            space.delete(&will::members_key(version));
         }
         if seen.messages.is_empty() {
             self.sources.remove(&id);

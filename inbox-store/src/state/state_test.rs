@@ -471,7 +471,7 @@ impl World {
                     Source::Will { nth } => {
                         let waiting = self.model.wills.keys().nth(nth).copied();
                         let version = waiting.unwrap_or(SessionVersion { incarnation: 1, attach: 1 });
-                        Origin::Will { inbox: inbox("a"), version }
+                        Origin::Will { inbox: inbox("a"), version, members: None }
                     }
                 };
                 let mut insert = crate::testing::insert(&[], receivers.collect());

@@ -271,7 +271,7 @@ async fn a_due_will_is_told_to_the_leader_alone_and_to_later_ones_until_it_is_se
     cluster.group.lead(Some(1));
     assert_eq!(cluster.next_told(1).await, due);
     let settles = |node: usize| {
-        let origin = Origin::Will { inbox: inbox("c"), version };
+        let origin = Origin::Will { inbox: inbox("c"), version, members: None };
         cluster.store(node).insert(Insert { origin, ..insert(b"will", Vec::new()) })
     };
     // Both nodes publish the will. Only the first attempt has an effect.

@@ -48,9 +48,12 @@ impl Spreader {
     pub(crate) fn insert(&self, insert: Insert) -> InboxFuture<Outcomes> {
         match &insert.origin {
             Origin::None | Origin::Inbound { .. } => self.publish(insert),
-            Origin::Will { inbox, version } => {
+            Origin::Will { inbox, version, members } => {
                 let (home, version) = (self.ranges.index_of(&inbox.client), *version);
-                self.publish_will(home, version, &insert)
+                match members.clone().filter(|_| self.ranges.all()[home].records_groups()) {
+                    Some(members) => self.publish_shared_will(home, version, members, insert),
+                    None => self.publish_will(home, version, &insert),
+                }
             }
             Origin::Left { inbox, giver, seq } => self.hand_on(inbox.clone(), *giver, *seq, insert),
         }
@@ -91,9 +94,7 @@ impl Spreader {
         if members.is_none() && receivers().all(|receiver| self.ranges.index_of(&receiver.client) == home) {
             return None;
         }
-        let chosen = members.as_ref().map_or(&[][..], |members| &members.sessions);
-        let is_member = |it: &&InboxReceiver| !it.groups.is_empty() || chosen.contains(&it.incarnation);
-        let chosen: Vec<_> = receivers().filter(is_member).cloned().collect();
+        let chosen = members.as_ref().map(|members| chosen_among(insert, members)).unwrap_or_default();
         Some(Published {
             inbox: inbox.clone(),
             version: *version,
@@ -121,6 +122,28 @@ impl Spreader {
         }
     }
 
+    /// Queues a will for which shared subscriptions have chosen `members`. Its range `home` stores the choice first,
+    /// because the next leader would choose others.
+    fn publish_shared_will(
+        &self,
+        home: usize,
+        version: SessionVersion,
+        members: ChosenMembers,
+        mut insert: Insert,
+    ) -> InboxFuture<Outcomes> {
+        let ranges = self.ranges.clone();
+        let stored = ranges.all()[home].choose_for_will(version, &chosen_among(&insert, &members));
+        Box::pin(async move {
+            let Some(Numbered { first_members, .. }) = stored.await? else {
+                return Ok(vec![InsertOutcome::Repeated; insert.receivers.len()]);
+            };
+            if let Some(first) = first_members {
+                keep_first_choice(&mut insert, Some(members), first);
+            }
+            send_will(&ranges, home, version, &insert).await
+        })
+    }
+
     /// Gives a queued message to another session, behind the earlier ones of its queue. The range of the old queue
     /// first stores who gets the message, so that after a crash nobody else gets it too.
     fn hand_on(&self, inbox: ClientKey, giver: Giver, seq: u64, insert: Insert) -> InboxFuture<Outcomes> {
@@ -136,6 +159,12 @@ impl Spreader {
         });
         Box::pin(async move { task.await.unwrap_or(Err(InboxError::Unknown)) })
     }
+}
+
+/// Returns the receivers that shared subscriptions have chosen.
+fn chosen_among(insert: &Insert, members: &ChosenMembers) -> Vec<InboxReceiver> {
+    let is_member = |it: &&InboxReceiver| !it.groups.is_empty() || members.sessions.contains(&it.incarnation);
+    insert.receivers.iter().filter(is_member).cloned().collect()
 }
 
 fn too_many() -> InboxFuture<Outcomes> {

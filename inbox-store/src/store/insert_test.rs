@@ -126,7 +126,7 @@ async fn a_paced_message_is_proposed_before_its_publisher_leaves_or_moves_and_be
 async fn due_will(node: &Node) -> Origin {
     let version = node.attach(with_will(attach("host", 100), 0)).await;
     node.detach("host", version, WillFate::Publish).await;
-    Origin::Will { inbox: inbox("host"), version }
+    Origin::Will { inbox: inbox("host"), version, members: None }
 }
 
 #[tokio::test]

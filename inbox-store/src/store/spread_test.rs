@@ -469,13 +469,37 @@ async fn a_will_reaches_each_session_once_whatever_is_lost() {
         cluster.stores[1].detach(detach).await.unwrap();
         assert_eq!(cluster.stores[1].stats().wills, 1);
         cluster.fates.store(fates, Ordering::Relaxed);
-        let origin = Origin::Will { inbox: inbox(&name), version };
+        let origin = Origin::Will { inbox: inbox(&name), version, members: None };
         let will = Insert { origin, ..insert(b"will", receivers(&sessions)) };
         for node in [0, 1, 1] {
             drop(cluster.stores[node].insert(will.clone()).await);
         }
         assert_eq!(cluster.stores[1].stats().wills, 0);
         assert_eq!(cluster.queues(&sessions).await, vec![vec![b"will".to_vec()]; 3], "{fates}");
+        cluster.check();
+    }
+}
+
+#[tokio::test]
+async fn a_shared_subscription_gets_a_will_once_whoever_is_chosen_for_its_repetition() {
+    // The second member is in the range of the subscriber, of the will, or of neither.
+    for (fates, second) in (0..3_u64.pow(4)).flat_map(|fates| [2, 3, 4].map(|second| (fates, second))) {
+        let cluster = Cluster::new();
+        let name = name_in(0, 0);
+        let version = cluster.attach(1, with_will(attach(&name, 100), 0)).await;
+        let sessions = cluster.sessions(&[1, 5, 1, 0, 7], None).await;
+        let detach = Detach { inbox: inbox(&name), version, expiry_secs: None, will: WillFate::Publish };
+        cluster.stores[1].detach(detach).await.unwrap();
+        cluster.fates.store(fates, Ordering::Relaxed);
+        for (node, (member, _)) in [(0, &sessions[1]), (1, &sessions[second])] {
+            let members = Some(ChosenMembers { sessions: vec![member.incarnation], has_direct: false });
+            let origin = Origin::Will { inbox: inbox(&name), version, members };
+            let will = Insert { origin, ..insert(b"will", vec![sessions[0].0.clone(), member.clone()]) };
+            drop(cluster.stores[node].insert(will).await);
+        }
+        let copies: Vec<usize> = cluster.queues(&sessions).await.iter().map(Vec::len).collect();
+        assert_eq!((copies[0], copies[1..].iter().sum::<usize>()), (1, 1), "{fates}, {second}");
+        assert_eq!((cluster.stores[1].stats().wills, cluster.count_keys(KeyKind::WillMembers)), (0, 0));
         cluster.check();
     }
 }
@@ -490,7 +514,7 @@ async fn a_will_may_be_published_after_a_later_one_of_the_same_session() {
         let version = cluster.attach(1, with_will(attach(&name, 100), 0)).await;
         let detach = Detach { inbox: inbox(&name), version, expiry_secs: None, will: WillFate::Publish };
         cluster.stores[1].detach(detach).await.unwrap();
-        let origin = Origin::Will { inbox: inbox(&name), version };
+        let origin = Origin::Will { inbox: inbox(&name), version, members: None };
         wills.push(Insert { origin, ..insert(payload, receivers(&sessions)) });
     }
     for will in [&wills[1], &wills[0], &wills[1]] {

@@ -529,7 +529,7 @@ async fn a_delayed_will_is_never_early_and_told_until_it_is_settled_and_then_nev
 
     let receiver = node.attach(attach("r", 100)).await;
     let mut fire = insert(b"will", vec![to("r", receiver.incarnation)]);
-    fire.origin = Origin::Will { inbox: inbox("c"), version };
+    fire.origin = Origin::Will { inbox: inbox("c"), version, members: None };
     assert_eq!(node.store.stats().wills, 1);
     assert_eq!(node.store.insert(fire.clone()).await, Ok(vec![InsertOutcome::Stored]));
     assert_eq!(node.store.insert(fire).await, Ok(vec![InsertOutcome::Repeated]));

@@ -224,8 +224,12 @@ impl Node {
             courier.to_nodes(tenant, message, &mut receivers.nodes);
         }
         let mut origin = publication.origin;
-        if let Origin::Inbound { has_other_receivers: known, members, .. } = &mut origin {
-            (*known, *members) = (has_other_receivers, receivers.members.take());
+        match &mut origin {
+            Origin::Inbound { has_other_receivers: known, members, .. } => {
+                (*known, *members) = (has_other_receivers, receivers.members.take());
+            }
+            Origin::Will { members, .. } => members.clone_from(&receivers.members),
+            Origin::None | Origin::Left { .. } => {}
         }
         let mut commits = Commits::default();
         if !receivers.inboxes.is_empty() || origin != Origin::None {

@@ -89,8 +89,10 @@ pub(crate) struct Receivers {
     /// Persistent sessions that match a message whose delivery to other receivers is deferred, see
     /// [`Reach::Rest`](crate::delivery::publish::Reach::Rest).
     pub(crate) known: BTreeSet<ClientId>,
-    /// Members that shared subscriptions have chosen for a QoS 2 message, if one of these has persistent members.
+    /// Members that shared subscriptions have chosen for a QoS 2 message or a will, if one of these has persistent
+    /// members.
     pub(crate) members: Option<ChosenMembers>,
+    is_will: bool,
     /// Receivers that [`Node::postpone`] has set aside.
     pub(crate) postponed: Postponed,
     matches: Matches,
@@ -108,6 +110,10 @@ struct Previous {
 }
 
 impl Receivers {
+    pub(crate) fn for_will() -> Self {
+        Self { is_will: true, ..Self::default() }
+    }
+
     /// Begins with a new batch: messages that one client has sent, and that were received together. None of them has to
     /// reach a subscription that is newer than the first lookup of its topic.
     pub(crate) fn begin_batch(&mut self, has_several: bool) {
@@ -285,7 +291,8 @@ impl Node {
         let subscribers = into.inboxes.len();
         for group in &into.matches.groups {
             let picked = self.pick(tenant, group, message, live, &[]);
-            if message.qos == QoS::ExactlyOnce && !group.inboxes.is_empty() {
+            let is_deduplicated = message.qos == QoS::ExactlyOnce || into.is_will && message.qos > QoS::AtMostOnce;
+            if is_deduplicated && !group.inboxes.is_empty() {
                 record_choice(into.members.get_or_insert_default(), picked.as_ref(), &into.inboxes[..subscribers]);
             }
             match picked {

@@ -12,7 +12,7 @@ use crate::delivery::routing::Receivers;
 use crate::records::counters;
 use crate::tenants::Tenant;
 use base_types::{ClientKey, Message};
-use inbox_api::{InboxError, InboxFuture, InboxReceiver, Insert, InsertOutcome, Origin, PendingWill, SessionVersion};
+use inbox_api::{ChosenMembers, InboxError, InboxFuture, Insert, InsertOutcome, Origin, PendingWill, SessionVersion};
 use retain_store::api::{RetainError, RetainFuture};
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -146,7 +146,7 @@ async fn publish_will(
     }
     let delete = async || {
         let (tenant, message) = (inbox.tenant.clone(), Arc::clone(&will.message));
-        let origin = Origin::Will { inbox: inbox.clone(), version };
+        let origin = Origin::Will { inbox: inbox.clone(), version, members: None };
         let deletion = node.inbox.insert(Insert { tenant, message, receivers: Vec::new(), origin, chain: None });
         deletion.await.map(|_| Outcome::Published)
     };
@@ -228,12 +228,12 @@ impl Will<'_> {
             // them.
             drop(node.confirm_routes().await);
         }
-        let mut receivers = Receivers::default();
+        let mut receivers = Receivers::for_will();
         let queued = match reach {
             Some(reach) => self.publish(reach, &mut receivers)?.take_queued(),
-            None => Some(self.queue(&[])),
+            None => Some(self.queue(&receivers)),
         };
-        self.settle(queued, &receivers.inboxes).await;
+        self.settle(queued, &receivers).await;
         Ok(())
     }
 
@@ -249,9 +249,9 @@ impl Will<'_> {
         {
             return Err(InboxError::Unavailable { cause: error.to_string() });
         }
-        let mut receivers = Receivers::default();
+        let mut receivers = Receivers::for_will();
         let mut commits = self.publish(Reach::All, &mut receivers)?;
-        self.settle(commits.take_queued(), &receivers.inboxes).await;
+        self.settle(commits.take_queued(), &receivers).await;
         let mut retained = commits.take_retained();
         while let Some(change) = retained.take()
             && let Err(error) = change.await
@@ -276,40 +276,40 @@ impl Will<'_> {
 
     fn publish(&self, reach: Reach<'_>, receivers: &mut Receivers) -> Result<Commits, InboxError> {
         let will = Publication::in_order(self.tenant, &self.message, self.version.into());
-        let publication = Publication { reach, origin: self.origin(), ..will };
+        let publication = Publication { reach, origin: self.origin(None), ..will };
         let published =
             self.node.publish(&self.permit, publication, receivers, &mut AtOnce(self.node)).map(|it| it.commits);
         published.map_err(|refused| InboxError::Unavailable { cause: refused.to_string() })
     }
 
-    fn origin(&self) -> Origin {
-        Origin::Will { inbox: self.inbox.clone(), version: self.version }
+    fn origin(&self, members: Option<ChosenMembers>) -> Origin {
+        Origin::Will { inbox: self.inbox.clone(), version: self.version, members }
     }
 
     /// Queues the will for persistent sessions, and deletes the stored will, so that the client's next connection may
     /// begin.
-    fn queue(&self, receivers: &[InboxReceiver]) -> InboxFuture<Vec<InsertOutcome>> {
+    fn queue(&self, receivers: &Receivers) -> InboxFuture<Vec<InsertOutcome>> {
         let (tenant, message) = (self.inbox.tenant.clone(), Arc::clone(&self.message));
         self.node.inbox.insert(Insert {
             tenant,
             message,
-            receivers: receivers.to_vec(),
-            origin: self.origin(),
+            receivers: receivers.inboxes.clone(),
+            origin: self.origin(receivers.members.clone()),
             chain: None,
         })
     }
 
     /// Repeats the command that queues the will until it succeeds. Connected subscribers have the will already, so it
     /// must not be published again.
-    async fn settle(&self, queued: Option<InboxFuture<Vec<InsertOutcome>>>, receivers: &[InboxReceiver]) {
+    async fn settle(&self, queued: Option<InboxFuture<Vec<InsertOutcome>>>, receivers: &Receivers) {
         let mut queued = queued.unwrap_or_else(|| self.queue(receivers));
         let mut warn_at = self.node.clock.now() + WARN_EVERY;
         while let Err(error) = queued.await {
             let (client, now) = (&self.inbox.client, self.node.clock.now());
             // Many small wills fail together while a range has no leader, which has its own alarm.
-            if now >= warn_at && receivers.len() >= FLEET {
+            if now >= warn_at && receivers.inboxes.len() >= FLEET {
                 warn_at = now + WARN_EVERY;
-                warn!(%client, %error, "the will of client {client} is still not queued for its {} persistent subscribers: {error}; if it is too large, upgrade all nodes to 0.4.0 or later", receivers.len());
+                warn!(%client, %error, "the will of client {client} is still not queued for its {} persistent subscribers: {error}; if it is too large, upgrade all nodes to 0.4.0 or later", receivers.inboxes.len());
             }
             debug!(%client, %error, "the will of this client could not be queued for persistent sessions yet; tries again");
             tokio::time::sleep(RETRY_AFTER).await;
@@ -400,7 +400,7 @@ mod tests {
         assert!((&mut publishing).now_or_never().is_none());
 
         let (tenant, message) = (id.tenant.clone(), Arc::clone(&pending.message));
-        let origin = Origin::Will { inbox: id.clone(), version };
+        let origin = Origin::Will { inbox: id.clone(), version, members: None };
         node.inbox.insert(Insert { tenant, message, receivers: Vec::new(), origin, chain: None }).await.unwrap();
         *routes.outlasted.lock() = None;
         assert!(matches!(publishing.await, Ok(Outcome::NotDue)));

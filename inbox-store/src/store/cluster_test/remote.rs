@@ -162,7 +162,7 @@ async fn a_node_without_a_replica_waits_for_the_wills_of_a_client_and_reads_its_
     let client = inbox("c");
     let published = cluster.store(REMOTE_NODE).wills_are_out(&client);
     assert!(tokio::time::timeout(Duration::from_millis(20), published).await.is_err());
-    let origin = inbox_api::Origin::Will { inbox: inbox("c"), version };
+    let origin = inbox_api::Origin::Will { inbox: inbox("c"), version, members: None };
     cluster.store(0).insert(inbox_api::Insert { origin, ..insert(b"will", vec![]) }).await.unwrap();
     cluster.store(REMOTE_NODE).wills_are_out(&inbox("c")).await;
     let remote_node = cluster.store(REMOTE_NODE);
