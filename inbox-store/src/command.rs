@@ -28,7 +28,7 @@ use crate::streams::StreamCommand;
 use crate::transfer::adoption::Part;
 use base_types::wire::{Reader, WireError, put_prefixed, put_varint};
 use base_types::{
-    ClientKey, Incarnation, NodeId, NodeRun, PacketId, QoS, SubscriptionFilter, SubscriptionOptions, WallMs,
+    ClientKey, Incarnation, NodeId, NodeRun, PacketId, QoS, SubscriptionFilter, SubscriptionOptions, TenantId, WallMs,
 };
 use bytes::{BufMut, Bytes};
 use inbox_api::{Attach, Commit, Detach, Freeing, Giver, Groups, InboxReceiver, SessionVersion, Surplus, WillFate};
@@ -209,6 +209,8 @@ pub(crate) enum Command {
     /// Lets up to `max` paused sessions expire again, from the session number `from` on. The time since `paused_at`
     /// does not count.
     ResumeExpiry {
+        /// `None` for all tenants.
+        tenant: Option<TenantId>,
         paused_at: WallMs,
         from: u64,
         max: u64,
@@ -540,9 +542,10 @@ pub(crate) fn defer_wills(secs: u32, from: u64, max: u64) -> Bytes {
     out.into()
 }
 
-pub(crate) fn resume_expiry(paused_at: WallMs, from: u64, max: u64) -> Bytes {
+pub(crate) fn resume_expiry(paused_at: WallMs, tenant: Option<&TenantId>, from: u64, max: u64) -> Bytes {
     let mut out = begin(RESUME_EXPIRY, 24);
     [paused_at.0, from, max].into_iter().for_each(|number| put_varint(&mut out, number));
+    tenant.into_iter().for_each(|tenant| put_prefixed(&mut out, tenant.as_str().as_bytes()));
     out.into()
 }
 
@@ -706,7 +709,12 @@ impl Command {
                 from: r.varint()?,
                 max: r.varint()?,
             },
-            RESUME_EXPIRY => Self::ResumeExpiry { paused_at: WallMs(r.varint()?), from: r.varint()?, max: r.varint()? },
+            RESUME_EXPIRY => Self::ResumeExpiry {
+                paused_at: WallMs(r.varint()?),
+                from: r.varint()?,
+                max: r.varint()?,
+                tenant: (!r.is_empty()).then(|| tenant_id(r.prefixed()?)).transpose()?,
+            },
             EXPIRE => Self::Expire { incarnations: read_list(&mut r, Reader::varint)? },
             DISCARD => Self::Discard { version: read_version(&mut r)?, seqs: read_list(&mut r, Reader::varint)? },
             CHOOSE_FOR_WILL => Self::ChooseForWill { version: read_version(&mut r)?, members: read_receivers(&mut r)? },

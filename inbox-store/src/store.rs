@@ -554,6 +554,18 @@ impl InboxStore {
         self.dispatch((), end).await
     }
 
+    /// Like [`Self::end_restore`], after a partial restore, which adds no wills and sessions of only one tenant.
+    ///
+    /// # Errors
+    /// When a Raft group refuses the change or does not answer.
+    pub async fn end_partial_restore(&self, tenant: &TenantId, backup: WallMs) -> Result<(), InboxError> {
+        let end = |()| {
+            let ended = join_all(self.ranges().all().iter().map(|range| range.resume_expiry(Some(tenant), backup)));
+            async { ended.await.into_iter().collect::<Result<(), InboxError>>() }
+        };
+        self.dispatch((), end).await
+    }
+
     /// Returns the node processes to which persistent sessions are connected, in order, each with the number of its
     /// sessions. Reads only local memory. If there are several ranges, counts only the sessions in those that this node
     /// leads.

@@ -517,9 +517,10 @@ fn a_backup_goes_through_a_pipe_and_a_cut_one_fails_until_it_is_repeated_whole()
     Ok(())
 }
 
-#[test]
-fn an_abandoned_restore_is_reported_and_its_sessions_expire() -> io::Result<()> {
-    let ((old, file), mut new) = (backed_up_pump()?, Node::start_default()?);
+/// Interrupts a restore that has added the session `a`, which has a second left. Returns the old node, the backup
+/// file and the new node.
+fn interrupt_restore(options: &[&str]) -> io::Result<(Node, String, Node)> {
+    let ((old, file), new) = (backed_up_pump()?, Node::start_default()?);
     let _brief = Client::connect(old.mqtt(), &Connect { session_expiry: 1, ..Connect::persistent(Level::V5, "a") })?;
     let (mut client, large) = (guest(old.mqtt())?, "x".repeat(100_000));
     for _ in 0..30 {
@@ -528,19 +529,45 @@ fn an_abandoned_restore_is_reported_and_its_sessions_expire() -> io::Result<()> 
     fs::remove_file(&file)?;
     run(&old, &["backup", "create", &file])?;
     let backup = fs::read(&file)?;
-    let mut cut = new.command(&["restore", "-"])?.stdin(Stdio::piped()).spawn()?;
+    let mut cut = new.command(&[&["restore", "-"], options].concat())?.stdin(Stdio::piped()).spawn()?;
     cut.stdin.take().map_or(Ok(()), |mut input| input.write_all(&backup[..backup.len() - 1]))?;
     assert!(!cut.wait()?.success());
     run(&new, &["client", "a"])?;
+    Ok((old, file, new))
+}
 
-    // This spares the wait of two minutes.
-    let notes = new.data_dir().join("backups.json");
+/// Spares the wait of two minutes.
+fn abandon_restore(node: &mut Node) -> io::Result<()> {
+    let notes = node.data_dir().join("backups.json");
     fs::write(&notes, fs::read_to_string(&notes)?.replace("\"activeMillis\"", "\"activeMillis\": 1, \"was\""))?;
-    new.restart()?;
+    node.restart()
+}
+
+#[test]
+fn an_abandoned_restore_is_reported_and_its_sessions_expire() -> io::Result<()> {
+    let (_old, file, mut new) = interrupt_restore(&[])?;
+    abandon_restore(&mut new)?;
     assert!(refused(&new, &["status"])?.contains("serves clients with incomplete data"));
     wait_until("the session expires", LIMIT, || Ok(!new.run(&["client", "a"])?.0))?;
     run(&new, &["restore", &file])?;
     wait_until("the status is well", LIMIT, || Ok(new.run(&["status"])?.0))
+}
+
+#[test]
+fn the_sessions_of_a_partial_restore_expire_only_when_it_is_completed_replaced_or_abandoned() -> io::Result<()> {
+    for next in [Some("sessions"), Some("retained"), None] {
+        let (_old, file, mut new) = interrupt_restore(&["--only", "sessions"])?;
+        let later = Connect { session_expiry: 2, ..Connect::persistent(Level::V5, "later") };
+        Client::connect(new.mqtt(), &later)?.disconnect()?;
+        wait_until("a later session expires", LIMIT, || Ok(!new.run(&["client", "later"])?.0))?;
+        run(&new, &["client", "a"])?;
+        match next {
+            Some(part) => drop(run(&new, &["restore", &file, "--only", part])?),
+            None => abandon_restore(&mut new)?,
+        }
+        wait_until("the session expires", LIMIT, || Ok(!new.run(&["client", "a"])?.0))?;
+    }
+    Ok(())
 }
 
 #[test]

@@ -246,7 +246,9 @@ impl State {
                 self.detach_runs(cx, current, (from, max), fate, space)
             }
             Command::Resume { current, secs, from, max } => self.resume(cx, current, secs, (from, max), space),
-            Command::ResumeExpiry { paused_at, from, max } => Ok(self.resume_expiry(cx, paused_at, (from, max), space)),
+            Command::ResumeExpiry { tenant, paused_at, from, max } => {
+                Ok(self.resume_expiry(cx, tenant.as_ref(), paused_at, (from, max), space))
+            }
             Command::Expire { incarnations } => self.expire(cx, &incarnations, space),
             Command::Discard { version, seqs } => self.discard(cx, version, &seqs, space),
             Command::Trim { version, messages } => self.trim(cx, version, &messages, space),

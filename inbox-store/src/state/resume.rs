@@ -7,7 +7,7 @@ use crate::reply;
 use crate::schema::inbox::Holder;
 use crate::schema::will;
 use base_kv_api::{ApplyCx, KvError, KvSpace};
-use base_types::{NodeRun, WallMs};
+use base_types::{NodeRun, TenantId, WallMs};
 use bytes::Bytes;
 use inbox_api::{SessionVersion, WillFate};
 
@@ -51,16 +51,18 @@ impl State {
         Ok(reply::detached_runs(count, last.checked_add(1)))
     }
 
-    /// Lets up to `max` paused sessions expire again, each after the time that it had left at `paused_at`. Begins with
-    /// the session number `from`.
+    /// Lets up to `max` paused sessions of a tenant, or of all tenants, expire again, each after the time that it had
+    /// left at `paused_at`. Begins with the session number `from`.
     pub(super) fn resume_expiry(
         &mut self,
         cx: &ApplyCx,
+        tenant: Option<&TenantId>,
         paused_at: WallMs,
         (from, max): (u64, u64),
         space: &mut dyn KvSpace,
     ) -> Bytes {
         let paused = self.inboxes.range_mut(from..).filter(|(_, inbox)| inbox.record.is_paused);
+        let paused = paused.filter(|(_, inbox)| tenant.is_none_or(|tenant| inbox.id.tenant == *tenant));
         let mut resumed = Vec::new();
         for (&incarnation, inbox) in paused.take(usize::try_from(max).unwrap_or(usize::MAX)) {
             if let Holder::DetachedAt(at) = &mut inbox.record.holder {

@@ -58,8 +58,8 @@ pub struct ImportedState {
     pub is_restored: bool,
     /// Whether the queue in the backup is known to be empty, so that no later part has messages.
     pub has_empty_queue: bool,
-    /// Whether the restored session does not expire before [`crate::InboxStore::end_restore`], because its client
-    /// can't connect yet. Requires log format 5.
+    /// Whether the restored session does not expire before [`crate::InboxStore::end_restore`] or
+    /// [`crate::InboxStore::end_partial_restore`]. Requires log format 5.
     pub is_paused: bool,
     /// Will of the last connection. It is cancelled if the client connects before the will is due.
     pub will: Option<DueWill>,

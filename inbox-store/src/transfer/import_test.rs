@@ -280,6 +280,7 @@ async fn a_restored_session_keeps_its_remaining_time_until_the_restore_ends() {
         node.store.import(session).await.unwrap();
     }
     let node = node.restarted();
+    node.store.end_partial_restore(&base_types::TenantId::new("other").unwrap(), backup).await.unwrap();
     node.pass(Duration::from_secs(1_000));
     node.store.end_restore(backup, 600).await.unwrap();
     node.pass(Duration::from_secs(59));

@@ -102,6 +102,16 @@ impl Progress {
         if self.is_of_tenant { format!("{RESTORE}/{}", self.tenant()) } else { RESTORE.to_owned() }
     }
 
+    fn is_abandoned(&self, now: WallMs) -> bool {
+        Duration::from_millis(now.since(WallMs(self.active_millis))) >= SILENCE_MAX
+    }
+
+    /// Lets the sessions that this partial restore has added expire.
+    async fn resume_expiry(&self, node: &Node) -> Result<(), InboxError> {
+        let Ok(tenant) = TenantId::new(self.tenant()) else { return Ok(()) };
+        node.inbox.end_partial_restore(&tenant, WallMs(self.wanted.at_millis)).await
+    }
+
     /// Returns whether the restore fills an empty cluster.
     fn is_whole(&self) -> bool {
         self.wanted.only.is_empty()
@@ -111,8 +121,7 @@ impl Progress {
 /// Returns the names of the bridges that must not run yet, because their incoming messages would miss the sessions of a
 /// partial restore. An abandoned restore holds none: its sessions have routes by then, and its streams refuse messages.
 pub(crate) fn waiting_bridges(notes: &SharedSettings, now: WallMs) -> BTreeSet<String> {
-    let goes_on = |it: &Progress| Duration::from_millis(now.since(WallMs(it.active_millis))) < SILENCE_MAX;
-    Progress::all(notes).into_iter().filter(goes_on).flat_map(|it| it.bridges).collect()
+    Progress::all(notes).into_iter().filter(|it| !it.is_abandoned(now)).flat_map(|it| it.bridges).collect()
 }
 
 /// Refuses clients on this node while a whole backup is restored, until `stop`. With `awaits`, also refuses them
@@ -154,8 +163,18 @@ pub(crate) async fn keep_clients_away(
 /// does this once for each interruption, because it also defers all waiting wills.
 pub(crate) async fn resume_abandoned(node: Arc<Node>, notes: Arc<SharedSettings>, stop: CancellationToken) {
     let resume = async {
+        // Resuming a partial restore again changes nothing, so other nodes need not know.
+        let mut resumed = Vec::new();
         loop {
             tokio::time::sleep(CHECKED_EVERY).await;
+            let mut partial = Progress::all(&notes);
+            partial.retain(|it| it.is_of_tenant && it.is_abandoned(node.clock.wall()) && node.dist.leads());
+            resumed.retain(|it| partial.contains(it));
+            for progress in partial {
+                if !resumed.contains(&progress) && progress.resume_expiry(&node).await.is_ok() {
+                    resumed.push(progress);
+                }
+            }
             if node.conditions.has(Condition::RestoreAbandoned)
                 && node.dist.leads()
                 && let Some(Progress { wanted, active_millis, .. }) = Progress::read(&notes)
@@ -218,6 +237,12 @@ impl Backups {
                 deletions: None,
             }
         };
+        // This restore takes the place of an interrupted one of its tenant, whose sessions would never expire.
+        let is_replaced =
+            |it: &Progress| it.is_of_tenant && it.name() == progress.name() && it.wanted != progress.wanted;
+        if let Some(replaced) = Progress::all(&self.notes).into_iter().find(is_replaced) {
+            replaced.resume_expiry(&self.node).await.map_err(|error| AskError::Failed(error.to_string()))?;
+        }
         let deletions = self.deletions(&progress).await?;
         // Under the old number, the stores would skip the sessions that a deletion of the tenant has removed since.
         let is_undone = !progress.is_whole()
@@ -358,10 +383,11 @@ impl Backups {
                 ));
             }
             // The time between backup and restore does not count for the expiry of a session: its client could not
-            // connect. Neither can it during a full restore.
+            // connect. Neither does the restore itself, or the other members of its groups would still be missing.
             let backup = WallMs(progress.wanted.at_millis);
             let asleep_for = state.detached_at.map_or(0, |at| backup.since(at));
-            state.is_paused = is_whole && self.host.log_format().writes() >= metadata_store::LOG_FORMAT;
+            state.is_paused =
+                (is_whole || progress.is_of_tenant) && self.host.log_format().writes() >= metadata_store::LOG_FORMAT;
             let counted_until = if state.is_paused { backup } else { now };
             state.detached_at = Some(WallMs(counted_until.0.saturating_sub(asleep_for)));
             // The will of a connection is outdated if its client has a newer one.
@@ -425,6 +451,8 @@ impl Backups {
             let ended = self.node.inbox.end_restore(WallMs(progress.wanted.at_millis), RETURN_SECS).await;
             ended.map_err(|error| AskError::Failed(error.to_string()))?;
             self.notes.set(RESTORED, json!(progress.wanted.backup)).await.map_err(not_agreed)?;
+        } else if progress.is_of_tenant {
+            progress.resume_expiry(&self.node).await.map_err(|error| AskError::Failed(error.to_string()))?;
         }
         self.notes.set(&progress.name(), Value::Null).await.map_err(not_agreed)?;
         // The caller may connect clients at once, before `keep_clients_away` sees the change.
