@@ -1,6 +1,6 @@
 //! Tests clients whose persistent sessions are spread over several ranges.
 
-use crate::testing::{Cluster, clean, persistent, publish, until};
+use crate::testing::{Cluster, Fate, clean, persistent, publish, until};
 use base_types::{ClientId, ClientKey, PacketId, QoS, TenantId};
 use mqtt_codec::{Ack, Packet, Publish, ReasonCode, Version};
 use std::time::Duration;
@@ -73,6 +73,34 @@ async fn another_member_gets_a_repeated_job_whose_first_member_has_ended() {
     let answer = publisher.publish(Publish { dup: true, ..publish("t", "job", QoS::ExactlyOnce, 7) }).await;
     assert!(matches!(answer, Some(Packet::PubRec(_))), "{answer:?}");
     assert_eq!(second.payload().await, "job");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_range_without_a_leader_stops_only_the_handovers_to_its_own_sessions() {
+    let cluster = Cluster::start_spread(1).await;
+    let mut publisher = cluster.connect(0, clean(Version::V5, client_in(&cluster, 0, "publisher"))).await;
+    let mut workers = Vec::new();
+    let groups = [("a", "$share/g/a", 1), ("b", "$share/g/b", 2)].map(|(topic, filter, range)| {
+        (topic, filter, client_in(&cluster, 3, topic), client_in(&cluster, range, "worker"))
+    });
+    for (topic, filter, leaver, worker) in groups {
+        cluster.connect(0, persistent(Version::V5, leaver)).await.subscribe(filter, QoS::AtLeastOnce).await;
+        publisher.publish(publish(topic, "job", QoS::AtLeastOnce, 1)).await;
+        let mut worker = cluster.connect(0, persistent(Version::V5, worker)).await;
+        worker.subscribe(filter, QoS::AtLeastOnce).await;
+        workers.push(worker);
+    }
+    // A new leader reports both ended sessions together.
+    cluster.ranges[1].lead(None);
+    let routes = &cluster.members[0].to_routes;
+    for (_, _, leaver, _) in groups {
+        routes.doom(leaver, Fate::Refused);
+        cluster.connect(0, clean(Version::V5, leaver)).await;
+        until("the removal of the route fails", || routes.has_come()).await;
+    }
+    cluster.ranges[3].lead(None);
+    cluster.ranges[3].lead(Some(0));
+    assert_eq!(workers[1].payload().await, "job");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -1,50 +1,22 @@
-//! Adds missing subscription routes that lead to persistent sessions, and removes the routes that lead to ended
-//! sessions.
+//! Adds missing subscription routes that lead to persistent sessions, and repairs the routes after a recovery.
 
 use crate::delivery::node::Node;
-use crate::delivery::routing::{Filters, Member};
 use base_kv_api::RangeId;
 use base_types::{ClientId, ClientKey, ConnectionOrder, SubscriptionFilter, SubscriptionOptions, TenantId};
 use bytes::Bytes;
 use dist_worker::api::{Receiver, Route};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
-use inbox_api::{Giver, SubscriptionPage};
+use inbox_api::SubscriptionPage;
 use management::Condition;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::{Notify, mpsc};
+use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
-use tracing::{debug, info, warn};
-
-/// Ended persistent session whose subscription routes must be removed.
-#[derive(Debug)]
-pub struct Ended {
-    pub(crate) inbox: ClientKey,
-    pub(crate) incarnation: u64,
-    pub(crate) subscriptions: Vec<SubscriptionFilter>,
-}
-
-impl Ended {
-    fn as_member(&self) -> Member {
-        Member::new(
-            self.inbox.clone(),
-            Giver::Ended(self.incarnation),
-            Filters::new(self.subscriptions.iter().cloned()),
-        )
-    }
-
-    fn into_routes(self) -> impl Iterator<Item = Route> {
-        let Self { inbox, incarnation, subscriptions } = self;
-        let any_connection = ConnectionOrder { incarnation, number: Receiver::ANY_OWNER };
-        let route =
-            move |filter| Route::to_inbox(inbox.clone(), any_connection, filter, SubscriptionOptions::default());
-        subscriptions.into_iter().map(route)
-    }
-}
+use tracing::{info, warn};
 
 /// Waiting time after a session was imported from another cluster, before this node looks for missing subscription
 /// routes. Usually more sessions are imported in this time, and one search covers them all.
@@ -52,9 +24,6 @@ const ADOPTED_DELAY: Duration = Duration::from_secs(1);
 
 /// Number of subscriptions whose routes are checked at once.
 const SUBSCRIPTIONS_PAGE: usize = 1024;
-
-/// Maximum number of ended sessions whose routes are removed together.
-const ENDED_AT_ONCE: usize = 64;
 
 /// Adds the subscription routes that lead to sessions imported from another cluster, until `stop`.
 pub async fn run_adopted(node: Arc<Node>, adopted: Arc<Notify>, stop: CancellationToken) {
@@ -316,56 +285,14 @@ async fn confirm_groups(node: &Node, range: Option<u64>, groups: &[RangeId]) -> 
     is_same.then_some(()).ok_or_else(|| "a session range has changed its Raft group during the check".to_owned())
 }
 
-/// Removes the subscription routes that lead to ended sessions, until `stop`. If an ended session had a shared
-/// subscription, its queued messages from that subscription go to other members.
-pub async fn run_ended(node: Arc<Node>, mut ended: mpsc::Receiver<Ended>, stop: CancellationToken) {
-    let mut sessions = Vec::with_capacity(ENDED_AT_ONCE);
-    loop {
-        tokio::select! {
-            () = stop.cancelled() => return,
-            count = ended.recv_many(&mut sessions, ENDED_AT_ONCE) => if count == 0 {
-                return;
-            },
-        }
-        // Sessions that ended after a mistaken recovery return when it is undone, and a confirmation waits for that.
-        let is_recovered = node.inbox.lineages().iter().any(|range| range.recovered_at().is_some());
-        // This node must also know which tenants were deleted.
-        if is_recovered
-            && !(matches!(stop.run_until_cancelled(node.confirm_routes()).await, Some(Ok(()))) && node.refresh_access())
-        {
-            // The store reports these sessions again.
-            sessions.clear();
-            continue;
-        }
-        sessions.retain(|ended| node.inbox.incarnation(&ended.inbox) != Some(ended.incarnation));
-        let all: Vec<_> = sessions.iter().map(|ended| (ended.inbox.clone(), ended.incarnation)).collect();
-        let members: Vec<_> = sessions.iter().map(Ended::as_member).collect();
-        let routes: Vec<_> = sessions.drain(..).flat_map(Ended::into_routes).collect();
-        // Either way, this node then knows all members that have subscribed before the messages were left.
-        let mut settled = match routes.is_empty() {
-            true => node.dist.catch_up().await.then_some(()).ok_or("the route store has no leader".to_owned()),
-            false => node.dist.retire(routes).await.map_err(|error| error.to_string()),
-        };
-        for member in members {
-            if settled.is_ok() {
-                settled = member.pass_on_left(&node).await.map_err(|error| error.to_string());
-            }
-        }
-        if settled.is_ok() {
-            settled = node.inbox.settle_ended(&all).await.map_err(|error| error.to_string());
-        }
-        if let Err(error) = settled {
-            debug!(%error, "subscription routes of ended sessions could not be removed yet; tries again when the store reports these sessions again");
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::delivery::routes::{Ended, run_ended};
     use crate::testing::{Cluster, Fate, persistent, until};
     use base_types::QoS;
     use mqtt_codec::{Packet, Version};
+    use tokio::sync::mpsc;
 
     #[tokio::test]
     async fn a_search_leaves_no_route_for_a_subscription_that_has_ended_meanwhile() {

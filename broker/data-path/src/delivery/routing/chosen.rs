@@ -5,7 +5,7 @@ use super::Picked;
 use super::handover::TRIES;
 use crate::delivery::node::Node;
 use crate::records::counters;
-use base_types::{ClientKey, Message, QoS, TenantId};
+use base_types::{ClientId, ClientKey, Message, QoS, TenantId};
 use inbox_api::{GroupId, InboxError, InboxFuture, InboxReceiver, Insert, InsertOutcome, Origin};
 use std::sync::Arc;
 
@@ -77,18 +77,23 @@ impl Node {
                 other => return Ok(self.deliver_to_member(other, tenant, &group, message, &[])),
             };
             let Some(receiver) = self.inbox_receiver(tenant, &group, member, message) else { break };
+            let client = receiver.client.clone();
             if self.inbox.insert(insert_for(tenant, message, receiver)).await? != [InsertOutcome::NoInbox] {
                 return Ok(true);
             }
-            self.catch_up_with_members().await?;
+            self.catch_up_with(tenant, Some(client)).await?;
         }
         Ok(false)
     }
 
-    /// Waits until this node knows which members have lost their sessions or subscriptions, so that it doesn't choose
-    /// one of them again.
-    pub(super) async fn catch_up_with_members(&self) -> Result<(), InboxError> {
-        let (sessions, has_routes) = tokio::join!(self.inbox.linearize(), self.dist.catch_up());
+    /// Waits until this node knows whether a member has lost its session or subscription, so that it doesn't choose
+    /// that member again. Needs no other range of the sessions.
+    pub(super) async fn catch_up_with(&self, tenant: &TenantId, member: Option<ClientId>) -> Result<(), InboxError> {
+        let sessions = async {
+            let Some(client) = member else { return Ok(()) };
+            self.inbox.linearize_range(self.inbox.number_of(&ClientKey { tenant: tenant.clone(), client })).await
+        };
+        let (sessions, has_routes) = tokio::join!(sessions, self.dist.catch_up());
         (sessions.is_ok() && has_routes).then_some(()).ok_or(InboxError::Unknown)
     }
 }

@@ -5,7 +5,7 @@ use crate::delivery::node::Node;
 use crate::delivery::routing::Picked;
 use crate::delivery::routing::denials::Denials;
 use crate::records::counters;
-use base_types::{Message, QoS, SharedFilter, TenantId};
+use base_types::{ClientId, Message, QoS, SharedFilter, TenantId};
 use inbox_api::{InboxError, InboxFuture, Insert, InsertOutcome, Origin};
 use std::sync::Arc;
 use telemetry::Metrics;
@@ -62,6 +62,8 @@ struct Attempt {
     inserted: InboxFuture<Vec<InsertOutcome>>,
     /// Chosen member, if it has no queue. It gets the message after the insert.
     direct: Option<Picked>,
+    /// Chosen member, if it has a queue.
+    member: Option<ClientId>,
 }
 
 impl Handover {
@@ -77,9 +79,10 @@ impl Handover {
             Some(Picked::Inbox(member)) => (vec![node.inbox_receiver(tenant, group, member, message)?], None),
             direct => (Vec::new(), direct),
         };
+        let member = receivers.first().map(|receiver| receiver.client.clone());
         let (tenant, message, origin) = (tenant.clone(), Arc::clone(message), self.origin.clone());
         let inserted = node.inbox.insert(Insert { tenant, message, receivers, origin, chain: None });
-        Some(Attempt { inserted, direct })
+        Some(Attempt { inserted, direct, member })
     }
 
     /// Waits for an attempt, and makes further ones if the chosen member is gone. Returns whether a member has the
@@ -87,7 +90,7 @@ impl Handover {
     async fn finish(&mut self, node: &Arc<Node>, mut attempt: Attempt) -> Result<bool, InboxError> {
         let mut retries = 0..TRIES;
         loop {
-            let Attempt { inserted, direct } = attempt;
+            let Attempt { inserted, direct, member } = attempt;
             let outcomes = match inserted.await {
                 // The message may have left its queue, and then a retry finds nothing to deliver. Below QoS 2, a
                 // duplicate is better than a loss.
@@ -99,7 +102,7 @@ impl Handover {
                 outcomes => outcomes?,
             };
             match outcomes.first() {
-                Some(InsertOutcome::NoInbox) => node.catch_up_with_members().await?,
+                Some(InsertOutcome::NoInbox) => node.catch_up_with(&self.tenant, member).await?,
                 Some(InsertOutcome::Repeated) => return Ok(true),
                 outcome => {
                     // This attempt has taken the message, so no earlier one did.
