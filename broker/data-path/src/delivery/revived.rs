@@ -69,8 +69,8 @@ impl Node {
         self.inbox.rolled_back_at(inbox).is_some_and(|at| is_brought_back(below, inbox, incarnation, at))
     }
 
-    /// Like [`Self::is_revived`], for a session that has ended. Its messages can outlast the deletion of their tenant
-    /// without any recovery.
+    /// Like [`Self::is_revived`], for a session that may have ended. Its messages can outlast the deletion of their
+    /// tenant without any recovery.
     pub(crate) fn is_of_deleted_tenant(&self, inbox: &ClientKey, incarnation: u64) -> Result<bool, InboxError> {
         if !self.routes_belong_to(&inbox.tenant, self.tenants.generation(&inbox.tenant)) {
             return Err(InboxError::Unavailable { cause: "this node is reloading the tenants".to_owned() });

@@ -128,6 +128,27 @@ async fn a_late_job_for_a_member_of_a_deleted_tenant_reaches_no_member_of_the_ne
     assert_eq!(new.payload().await, "own");
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_handover_that_outlasts_its_tenant_chooses_no_member_of_the_next_one() {
+    let cluster = Cluster::start(1).await;
+    let (node, inboxes) = (&cluster.members[0].node, &cluster.members[0].to_inboxes);
+    cluster.connect(0, persistent(Version::V5, "first")).await.subscribe("$share/g/jobs", QoS::AtLeastOnce).await;
+    let mut publisher = cluster.connect(0, clean(Version::V5, "publisher")).await;
+    publisher.publish(publish("jobs", "secret", QoS::AtLeastOnce, 1)).await;
+    cluster.connect(0, persistent(Version::V5, "second")).await.subscribe("$share/g/jobs", QoS::AtLeastOnce).await;
+    inboxes.doom("secret", Fate::Late);
+    cluster.connect(0, clean(Version::V5, "first")).await;
+    until("the second member is chosen", || inboxes.has_come()).await;
+    cluster.connect(0, clean(Version::V5, "second")).await;
+    node.tenants.deleted.store(Arc::new(HashMap::from([(TenantId::default(), node.inbox.next_incarnations())])));
+    let mut new = cluster.connect(0, clean(Version::V5, "new")).await;
+    new.subscribe("$share/g/jobs", QoS::AtLeastOnce).await;
+    inboxes.release().await;
+    until_dropped(node, counters::SESSION_ENDED).await;
+    new.publish(publish("jobs", "own", QoS::AtLeastOnce, 1)).await;
+    assert_eq!(new.payload().await, "own");
+}
+
 #[tokio::test]
 async fn a_deletion_from_a_recovery_that_is_being_undone_removes_no_retained_message() {
     let cluster = Cluster::start(1).await;

@@ -5,8 +5,9 @@ use crate::delivery::node::Node;
 use crate::delivery::routing::Picked;
 use crate::delivery::routing::denials::Denials;
 use crate::records::counters;
-use base_types::{ClientId, Message, QoS, SharedFilter, TenantId};
+use base_types::{ClientId, ClientKey, Message, QoS, SharedFilter};
 use inbox_api::{InboxError, InboxFuture, Insert, InsertOutcome, Origin};
+use std::future::ready;
 use std::sync::Arc;
 use telemetry::Metrics;
 
@@ -26,7 +27,8 @@ pub(super) enum Candidates {
 
 /// Copy of a queued message for one shared subscription.
 pub(super) struct Handover {
-    pub(super) tenant: TenantId,
+    /// Client and number of the session for which the message was meant.
+    pub(super) giver: (ClientKey, u64),
     pub(super) origin: Origin,
     pub(super) group: Arc<SharedFilter>,
     pub(super) message: Arc<Message>,
@@ -69,12 +71,18 @@ struct Attempt {
 impl Handover {
     /// Chooses a member and sends the insert. Returns `None` if there is no member.
     fn attempt(&self, node: &Node) -> Option<Attempt> {
-        let Self { tenant, group, message, .. } = self;
+        let Self { giver: (ClientKey { tenant, .. }, _), group, message, .. } = self;
         let picked = match self.candidates {
             Candidates::All => Some(node.pick_member(tenant, group, message, &[])?),
             Candidates::NotDenied => Some(node.pick_except(tenant, group, message, &[], &Denials::of(message))?),
             Candidates::Nobody => None,
         };
+        // The check follows the choice, because the routes may belong to the next tenant with this name by now.
+        match self.is_deleted(node) {
+            Ok(false) => {}
+            Ok(true) => return None,
+            Err(error) => return Some(Attempt { inserted: Box::pin(ready(Err(error))), direct: None, member: None }),
+        }
         let (receivers, direct) = match picked {
             Some(Picked::Inbox(member)) => (vec![node.inbox_receiver(tenant, group, member, message)?], None),
             direct => (Vec::new(), direct),
@@ -83,6 +91,10 @@ impl Handover {
         let (tenant, message, origin) = (tenant.clone(), Arc::clone(message), self.origin.clone());
         let inserted = node.inbox.insert(Insert { tenant, message, receivers, origin, chain: None });
         Some(Attempt { inserted, direct, member })
+    }
+
+    fn is_deleted(&self, node: &Node) -> Result<bool, InboxError> {
+        node.is_of_deleted_tenant(&self.giver.0, self.giver.1)
     }
 
     /// Waits for an attempt, and makes further ones if the chosen member is gone. Returns whether a member has the
@@ -102,12 +114,14 @@ impl Handover {
                 outcomes => outcomes?,
             };
             match outcomes.first() {
-                Some(InsertOutcome::NoInbox) => node.catch_up_with(&self.tenant, member).await?,
+                Some(InsertOutcome::NoInbox) => node.catch_up_with(&self.giver.0.tenant, member).await?,
                 Some(InsertOutcome::Repeated) => return Ok(true),
                 outcome => {
                     // This attempt has taken the message, so no earlier one did.
                     self.doubt.clear();
-                    let Self { tenant, group, message, .. } = &*self;
+                    let Self { giver: (ClientKey { tenant, .. }, _), group, message, .. } = &*self;
+                    // Another node chooses among the members that it has now.
+                    let direct = direct.filter(|_| self.is_deleted(node) != Ok(true));
                     return Ok(outcome.is_some() || node.deliver_to_member(direct, tenant, group, message, &[]));
                 }
             }

@@ -65,12 +65,14 @@ impl Filters {
 pub(crate) struct Member {
     inbox: ClientKey,
     giver: Giver,
+    /// Number of the session for which the messages were meant. Only for returned ones, it is not that of the giver.
+    session: u64,
     filters: Filters,
 }
 
 impl Member {
     pub(crate) fn new(inbox: ClientKey, giver: Giver, filters: Filters) -> Self {
-        Self { inbox, giver, filters }
+        Self { inbox, giver, session: giver.incarnation(), filters }
     }
 
     /// Begins to pass on a queued message. Messages below the number `sent_upto` may have been sent to the client. Also
@@ -129,9 +131,9 @@ impl Member {
         for (copy, id) in (u16::from(count > 1)..=u16::MAX).zip(groups.ids()) {
             let Some(group) = node.find_group(tenant, *id, message) else { continue };
             let (inbox, seq) = (self.inbox.clone(), copy_number(entry.seq, copy));
-            let (tenant, origin) = (tenant.clone(), Origin::Left { inbox, giver: self.giver, seq });
+            let (giver, origin) = ((inbox.clone(), self.session), Origin::Left { inbox, giver: self.giver, seq });
             let (message, doubt) = (Arc::clone(message), Doubt::default());
-            let handover = Handover { tenant, origin, group, message, candidates, doubt };
+            let handover = Handover { giver, origin, group, message, candidates, doubt };
             lost -= u64::from(passing.begin(node, handover));
         }
         (passing, lost)
@@ -139,16 +141,13 @@ impl Member {
 
     /// Passes on the queue of an ended session, or of returned messages. Call it after the subscription routes of the
     /// session are removed. It may be called again after an error, because the store gives each message away only once.
-    pub(crate) async fn pass_on_left(&self, node: &Arc<Node>) -> Result<(), InboxError> {
+    pub(crate) async fn pass_on_left(mut self, node: &Arc<Node>) -> Result<(), InboxError> {
         let mut from = 0;
         loop {
             let left = node.inbox.left_behind(&self.inbox, self.giver.incarnation(), from).await?;
             let Some(last) = left.entries.last() else { return Ok(()) };
             from = last.seq + 1;
-            if node.is_of_deleted_tenant(&self.inbox, left.returned_by.unwrap_or(self.giver.incarnation()))? {
-                node.metrics.node().dropped.add(counters::SESSION_ENDED, left.entries.len() as u64);
-                continue;
-            }
+            self.session = left.returned_by.unwrap_or(self.session);
             let (passings, remaining): (Vec<_>, Vec<u64>) =
                 left.entries.iter().map(|entry| self.pass_on(node, entry, left.sent_upto)).unzip();
             let settled = Passing::settle_all(node, passings).await;
