@@ -62,7 +62,7 @@ impl Step {
     /// Returns whether each node needs a file system of its own.
     pub(super) fn needs_disks(&self) -> bool {
         self.kind.name == "bridge-on-full-disks"
-            || ["in-power-cut", "retried"].contains(&self.get("jobs"))
+            || self.get("jobs") == "in-power-cut"
             || self.kind.fault().is_some_and(FaultKind::needs_disk)
     }
 

@@ -4,6 +4,7 @@
 //! the jobs are queued without a fault, and the faults strike while they pass from one queue to another.
 //! Alternatively, the member that passes them on subscribes at QoS 1, and each job must arrive at least once.
 
+use super::archives::spread_replicas;
 use super::faults::FaultKind;
 use super::names::sign;
 use super::revivals::Lagging;
@@ -79,15 +80,6 @@ fn single_job(job: &str, dup: bool) -> Vec<u8> {
     let (mut packet, topic, payload) = (Vec::new(), TOPIC.as_bytes(), job.as_bytes());
     wire::publish(&mut packet, Level::V4, &wire::Publish { dup, qos: 2, retain: false, packet_id: 1, topic, payload });
     packet
-}
-
-/// Returns the node that leads the range of a client's session if there are eight ranges, and otherwise any node.
-fn leader_for(site: &mut Site<'_>, client: &str) -> io::Result<usize> {
-    let (any, range) = (site.draw_working()?, format!("{}@", Division::Spread.range_of(client)));
-    let leads = |node: &usize| {
-        site.cluster.ranges(*node).is_ok_and(|ranges| ranges.iter().any(|it| it.led && it.id.starts_with(&range)))
-    };
-    Ok(site.working().into_iter().find(leads).unwrap_or(any))
 }
 
 impl Group {
@@ -315,29 +307,35 @@ pub(super) fn end_sessions(site: &mut Site<'_>) -> io::Result<()> {
     })
 }
 
-/// Publishes jobs for the only member while the leader of its range fails, and ends its session before the publishers
-/// retry. The worker, which has joined in between, must get each job once.
+/// Publishes jobs for the only member, and ends its session before the publishers retry. The worker, which has joined
+/// in between, must get each job once. With eight ranges, the first attempts store their member but don't reach its
+/// range.
 pub(super) fn end_before_retry(site: &mut Site<'_>) -> io::Result<()> {
     let jobs: Vec<_> = (0..16).map(|number| format!("job-{number}")).collect();
     let group = site.without_fault(|site| {
         let group = Group { is_exact: true, ..Group::without_worker(site, Group::connect_leaver)? };
-        let leader = leader_for(site, LEAVER)?;
-        let mqtt = site.cluster.mqtt(site.working().into_iter().find(|node| *node != leader).unwrap_or(leader));
-        let names = jobs.clone();
+        let range = Division::Spread.range_of(LEAVER);
+        let replicas = if site.members.len() > 3 { spread_replicas(site, range)? } else { None };
+        let leader = replicas.and_then(|nodes| nodes.first().copied());
+        let node = site.working().into_iter().find(|node| Some(*node) != leader);
+        let node = node.ok_or_else(|| io::Error::other("only one node works"))?;
+        let (mqtt, names) = (site.cluster.mqtt(node), jobs.clone());
         let mut publishers = group.retry(site, move |group, _, _| {
             names.iter().map(|job| group.connect_publisher(mqtt, job)).collect::<io::Result<Vec<_>>>()
         })?;
-        site.cluster.stop(leader)?;
+        site.cluster.net().cut(&[node], leader.as_slice());
         // A publisher that has lost its connection retries like the others.
         publishers.iter_mut().zip(&jobs).for_each(|(publisher, job)| drop(publisher.send(&single_job(job, false))));
-        thread::sleep(IDLE);
+        thread::sleep(TAKES_EFFECT);
+        if leader.is_some() {
+            site.strike(FaultKind::Kill, node, site.tolerable(Duration::from_secs(10)))?;
+        }
         drop(publishers);
-        site.strike(FaultKind::PowerCut, leader, Duration::from_secs(1))?;
-        site.outlast_fault()?;
-        site.until_healthy().map(|()| group)
+        group.add_member(site, 2, Group::connect_worker)?;
+        group.retry(site, |group, mqtt, _| login(mqtt, &group.tenant, Connect::clean(Level::V5, LEAVER)).map(drop))?;
+        leader.into_iter().for_each(|leader| site.cluster.net().mend(node, leader));
+        site.end_fault().map(|()| group)
     })?;
-    group.add_member(site, 2, Group::connect_worker)?;
-    group.retry(site, |group, mqtt, _| login(mqtt, &group.tenant, Connect::clean(Level::V5, LEAVER)).map(drop))?;
     group.retry(site, move |group, mqtt, _| jobs.iter().try_for_each(|job| group.repeat(mqtt, job)))?;
     group.collect(site, &[WORKER], |_, _| Ok(Vec::new()))
 }
@@ -411,7 +409,11 @@ pub(super) fn deny_queued_jobs(site: &mut Site<'_>) -> io::Result<()> {
 /// Connects the second denied member to the leader of the worker's range, and cuts the power of that node a moment
 /// later. The inserts for the worker can then be lost, while another leader commits the removals.
 fn cut_power_while_passing(site: &mut Site<'_>, group: &Group) -> io::Result<()> {
-    let node = leader_for(site, WORKER)?;
+    let (any, range) = (site.draw_working()?, format!("{}@", Division::Spread.range_of(WORKER)));
+    let leads = |node: &usize| {
+        site.cluster.ranges(*node).is_ok_and(|ranges| ranges.iter().any(|it| it.led && it.id.starts_with(&range)))
+    };
+    let node = site.working().into_iter().find(leads).unwrap_or(any);
     let (mqtt, mut member) = (site.cluster.mqtt(node), Err(io::Error::other("no attempt")));
     site.until(TIMEOUT, |_| {
         member = group.connect_denied(mqtt, DENIED[1]);
