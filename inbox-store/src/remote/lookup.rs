@@ -122,6 +122,10 @@ impl SessionRange {
         if self.range.is_remote() {
             return ask(&*self.range, &Query::Left { incarnation, from_seq }, query::read_left).await;
         }
+        // The caller deletes a queue that seems empty. After a move, the replica may not have that queue yet.
+        if !self.leads() {
+            self.range.linearize().await.map_err(|error| InboxError::Unavailable { cause: error.to_string() })?;
+        }
         self.read_left(incarnation, from_seq).map_err(unavailable)
     }
 
