@@ -568,7 +568,7 @@ pub(crate) fn trim(version: SessionVersion, messages: &[(u64, Surplus)]) -> Byte
     put_varint(&mut out, messages.len() as u64);
     for (seq, Surplus { above, subscription_identifiers, groups }) in messages {
         put_varint(&mut out, *seq);
-        out.put_u8(above.map_or(0, u8::from));
+        out.put_u8(above.map_or(0, |qos| u8::from(qos) + 1));
         put_numbers(&mut out, subscription_identifiers.iter().map(|&id| u64::from(id)));
         out.put_u8(groups.is_recorded().into());
         groups.encode_to(&mut out);
@@ -577,7 +577,7 @@ pub(crate) fn trim(version: SessionVersion, messages: &[(u64, Surplus)]) -> Byte
 }
 
 fn read_surplus(r: &mut Reader) -> Result<(u64, Surplus), WireError> {
-    let (seq, above) = (r.varint()?, Some(QoS::try_from(r.u8()?)?));
+    let (seq, above) = (r.varint()?, r.u8()?.checked_sub(1).map(QoS::try_from).transpose()?);
     let subscription_identifiers = read_list(r, |r| read_u32(r, "a subscription identifier"))?;
     let is_recorded = r.u8()? != 0;
     Ok((seq, Surplus { above, subscription_identifiers, groups: Groups::decode(r, is_recorded)? }))

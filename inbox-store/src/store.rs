@@ -362,8 +362,8 @@ impl InboxStore {
         self.dispatch(filters, |filters| self.range_of(inbox).unsubscribe(version, filters, true)).await
     }
 
-    /// Removes from queued messages, by their numbers, what only withdrawn subscriptions have called for. Other members
-    /// of the shared ones get these messages too. Does nothing while a node runs release 0.3.0.
+    /// Removes from queued messages, by their numbers, what only withdrawn subscriptions have called for, which may be
+    /// all. Other members of the shared ones get these messages. Does nothing while a node runs release 0.3.0.
     ///
     /// # Errors
     /// As [`Self::unsubscribe`].
@@ -823,10 +823,10 @@ impl InboxStore {
     /// Returns the messages that were still queued when a session ended, from number `from_seq` on, if the session had
     /// a shared subscription. The broker gives messages of that subscription to other members of its group
     /// ([`Origin::Left`]). The messages are kept from [`InboxListener::ended`] until
-    /// [`InboxStore::settle_ended`]. The replica on this node may lag.
+    /// [`InboxStore::settle_ended`].
     ///
     /// # Errors
-    /// When the storage engine fails.
+    /// When the storage engine fails, or the range has no leader.
     pub async fn left_behind(
         &self,
         inbox: &ClientKey,

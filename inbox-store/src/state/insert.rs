@@ -175,13 +175,8 @@ impl State {
         for (receiver, groups) in returned {
             let Some(client) = receiver.returns_as.as_ref().filter(|_| !groups.is_empty()) else { continue };
             let member = (ClientKey { tenant: insert.tenant.clone(), client: client.detached() }, receiver.incarnation);
-            self.keep_returned(
-                cx,
-                member,
-                EntryHead { groups, ..head_of(insert, receiver) },
-                insert.body.clone(),
-                space,
-            );
+            let head = EntryHead { groups, ..head_of(insert, receiver) };
+            self.keep_returned(cx, member, head, &EntryBody::Inline(insert.body.clone()), space);
         }
         Ok(outcomes)
     }

@@ -9,7 +9,6 @@ use crate::schema::ended::{self, RemainingQueue};
 use crate::schema::entry::{self, EntryBody, EntryHead};
 use base_kv_api::{ApplyCx, KvSpace};
 use base_types::{ClientKey, QoS, WallMs};
-use bytes::Bytes;
 use inbox_api::RANGES;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -30,7 +29,7 @@ impl State {
         cx: &ApplyCx,
         member: (ClientKey, u64),
         head: EntryHead,
-        message: Bytes,
+        body: &EntryBody,
         space: &mut dyn KvSpace,
     ) {
         if self.returning.index != cx.index {
@@ -44,7 +43,7 @@ impl State {
         // An ended session passes on no entry with QoS 0, but the next member may have subscribed with a higher one.
         let head = EntryHead { qos: QoS::AtLeastOnce, ..head };
         self.scratch.clear();
-        entry::encode(&head, &EntryBody::Inline(message), &mut self.scratch);
+        entry::encode(&head, body, &mut self.scratch);
         space.put_new(&entry::key(number, seq), &self.scratch);
     }
 

@@ -4,13 +4,14 @@
 use super::State;
 use crate::command::{InsertCommand, Receiver};
 use crate::inbox::{Inbox, missing};
-use crate::schema::entry::{self, EntryBody, EntryHead};
-use crate::schema::{KeyKind, all_below, body, subscription};
+use crate::schema::entry::{self, EntryHead};
+use crate::schema::{KeyKind, all_below, subscription};
 use crate::{corrupt, reply};
 use base_kv_api::{ApplyCx, KvError, KvRead, KvSpace, Visit};
 use base_types::{Message, QoS, WallMs};
 use bytes::Bytes;
 use inbox_api::{Groups, SessionVersion, Surplus};
+use std::collections::BTreeMap;
 
 /// Time after a withdrawal for which each message has to match a subscription of its session. It is far longer than
 /// any request between nodes can wait.
@@ -72,7 +73,8 @@ impl Inbox {
 }
 
 impl State {
-    /// Removes a surplus from each of these queued messages. Repeating the command changes nothing.
+    /// Removes a surplus from each of these queued messages, or the message if nothing else is left. Repeating the
+    /// command changes nothing.
     pub(super) fn trim(
         &mut self,
         cx: &ApplyCx,
@@ -85,7 +87,8 @@ impl State {
         // A handover that has begun identifies its copies by their position in the groups of the entry.
         let leaving = inbox.leaving.seqs();
         let stays = |seq: u64| inbox.seqs.contains(seq) && leaving.binary_search(&seq).is_err();
-        let messages: Vec<_> = messages.iter().filter(|(seq, _)| stays(*seq)).collect();
+        let messages: BTreeMap<_, _> =
+            messages.iter().filter(|(seq, _)| stays(*seq)).map(|(seq, it)| (seq, it)).collect();
         // The entries in memory would keep their surplus.
         let last = inbox.seqs.next() - 1;
         self.remember(version.incarnation, last, None);
@@ -93,16 +96,19 @@ impl State {
             let key = entry::key(version.incarnation, *seq);
             let value = space.get(&key)?.ok_or_else(missing)?;
             let (mut head, stored) = entry::decode(value).map_err(corrupt("read a queued message"))?;
-            let groups = remove_surplus(&mut head, surplus);
-            self.scratch.clear();
-            entry::encode(&head, &stored, &mut self.scratch);
-            space.put(&key, &self.scratch);
+            let (leaves, groups) = (surplus.is_all(head.qos), remove_surplus(&mut head, surplus));
             if !groups.is_empty() {
-                let message = match stored {
-                    EntryBody::Inline(message) => message,
-                    EntryBody::Shared(id) => space.get(&body::key(id))?.ok_or_else(missing)?,
-                };
-                self.keep_returned(cx, member.clone(), EntryHead { groups, ..head }, message, space);
+                stored.shared().map(|id| self.ledger.refer(id, space)).transpose()?;
+                self.keep_returned(cx, member.clone(), EntryHead { groups, ..head.clone() }, &stored, space);
+            }
+            if let Some(inbox) = self.inboxes.get_mut(&version.incarnation).filter(|_| leaves) {
+                inbox.remove(*seq, &mut self.ledger, space)?;
+                inbox.save_cursor(space);
+                self.ledger.count(|stats| stats.done += 1);
+            } else {
+                self.scratch.clear();
+                entry::encode(&head, &stored, &mut self.scratch);
+                space.put(&key, &self.scratch);
             }
         }
         Ok(reply::done())

@@ -419,7 +419,7 @@ impl Withdrawal<'_> {
             let Some(last) = entries.last() else { return Ok(from) };
             from = last.seq + 1;
             entries.retain(|entry| any_matches(denied, &entry.message.topic));
-            node.inbox.trim(id, *version, &self.extract_staying(&mut entries)).await?;
+            node.inbox.trim(id, *version, &self.extract_trimmed(&mut entries)).await?;
             let (passings, lost): (Vec<_>, Vec<u64>) =
                 entries.iter().map(|entry| member.pass_on_withdrawn(node, entry, sent_upto(entry))).unzip();
             let settled = Passing::settle_all(node, passings).await;
@@ -437,21 +437,28 @@ impl Withdrawal<'_> {
         }
     }
 
-    /// Takes the messages from the list that a remaining subscription keeps, and returns those with a surplus.
-    fn extract_staying(&self, entries: &mut Vec<Entry>) -> Vec<(u64, Surplus)> {
-        let mut trimmed = Vec::new();
+    /// Takes those messages from the list that a remaining subscription keeps, or that the store can return to their
+    /// shared subscriptions. That needs no other range, unlike a handover. Returns the ones with a surplus.
+    fn extract_trimmed(&self, entries: &mut Vec<Entry>) -> Vec<(u64, Surplus)> {
+        let (mut trimmed, may_return) = (Vec::new(), self.shard.node.inbox.records_groups());
         entries.retain(|entry| {
             let mut surplus = Surplus::whole(&entry.subscription_identifiers, &entry.groups);
             for (filter, options) in self.kept.iter().filter(|(filter, _)| entry.groups.fits(filter, &entry.message)) {
                 surplus.subtract(filter, *options);
             }
-            let leaves = surplus.is_all(entry.qos);
             // A QoS 2 message that may have been sent keeps its QoS, and goes to no other client [MQTT-4.8.2-5].
-            let is_fixed = entry.qos == QoS::ExactlyOnce && entry.seq < self.session.sent_upto;
-            if !leaves && !is_fixed && !surplus.is_nothing(entry.qos) {
+            let is_fixed = entry.qos == QoS::ExactlyOnce && entry.seq < self.session.sent_upto
+                || self.session.leaving.binary_search(&entry.seq).is_ok();
+            if surplus.is_all(entry.qos) {
+                if is_fixed || !may_return || entry.groups.is_empty() {
+                    return true;
+                }
+                surplus.groups = entry.groups.clone();
+            }
+            if !is_fixed && !surplus.is_nothing(entry.qos) {
                 trimmed.push((entry.seq, surplus));
             }
-            leaves
+            false
         });
         trimmed
     }
@@ -750,6 +757,25 @@ mod tests {
             }
             assert_eq!(device.payload().await, "end/end", "{denied}");
         }
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_withdrawal_does_not_wait_for_the_next_member() {
+        let (cluster, policy) = start().await;
+        let inboxes = &cluster.members[0].to_inboxes;
+        subscribe_and_leave(&cluster, "device", &["$share/group/secret", "open"]).await;
+        let mut publisher = cluster.connect(0, clean(Version::V5, "writer")).await;
+        publisher.publish(publish("secret", "the job", QoS::AtLeastOnce, 1)).await;
+        publish_all(&cluster, &["open"]).await;
+        subscribe_and_leave(&cluster, "other", &["$share/group/secret"]).await;
+        inboxes.doom("the job", Fate::Late);
+        policy.denies.store(true, Ordering::Relaxed);
+        cluster.connect(0, persistent(Version::V5, "device")).await.closed().await;
+        assert_eq!(cluster.connect(0, persistent(Version::V5, "device")).await.payload().await, "open");
+        policy.denies.store(false, Ordering::Relaxed);
+        until("the next member is chosen", || inboxes.has_come()).await;
+        inboxes.release().await;
+        assert_eq!(cluster.connect(0, persistent(Version::V5, "other")).await.payload().await, "the job");
     }
 
     /// Leaves a session as the crash of its node does. Its queue has three messages on `secret`, and one on `open`.

@@ -154,7 +154,9 @@ impl Member {
             // After an error, the next call finds the remaining messages again.
             let lost = settled.lost + if settled.result.is_ok() { remaining.iter().sum() } else { 0 };
             if lost > 0 {
-                node.metrics.node().dropped.add(counters::SESSION_ENDED, lost);
+                let is_withdrawn = left.returned_by.is_some() && node.inbox.may_live(&self.inbox, self.session);
+                let cause = if is_withdrawn { counters::NOT_AUTHORIZED } else { counters::SESSION_ENDED };
+                node.metrics.node().dropped.add(cause, lost);
             }
             settled.result?;
         }
