@@ -178,7 +178,7 @@ impl TimerTask {
             let mut state = self.shared.state.lock();
             // Keys that were written a moment ago may not be visible yet. So if none was found, try again soon.
             let pause = if filters.is_none() { BACK_OFF } else { state.config().will_retell };
-            state.told_ended(incarnation, later(now, pause))
+            state.told_ended(incarnation, later(now, pause)).filter(|_| !state.is_waiting(incarnation))
         };
         if let (Some(inbox), Some(filters)) = (inbox, filters) {
             self.shared.tell(vec![match filters.is_empty() {

@@ -122,8 +122,10 @@ impl SessionRange {
         if self.range.is_remote() {
             return ask(&*self.range, &Query::Left { incarnation, from_seq }, query::read_left).await;
         }
-        // The caller deletes a queue that seems empty. After a move, the replica may not have that queue yet.
-        if !self.leads() {
+        // The caller deletes a queue that seems empty. After a move, the replica may not have that queue yet, and
+        // the last returned messages may not be visible even on the leader.
+        let is_returned = self.handle.shared.state.lock().left(incarnation).is_some_and(|it| it.returned.is_some());
+        if !self.leads() || is_returned && from_seq == 0 {
             self.range.linearize().await.map_err(|error| InboxError::Unavailable { cause: error.to_string() })?;
         }
         self.read_left(incarnation, from_seq).map_err(unavailable)
@@ -158,6 +160,6 @@ impl SessionRange {
         // Read expired entries too, because the caller counts them.
         let seqs = left.first.max(from_seq)..u64::MAX;
         self.queues.read_disk(incarnation, seqs, u64::MAX, WallMs(0), &mut page)?;
-        Ok(LeftBehind { entries: page.entries, sent_upto: left.sent_upto, returned_by: left.returned_by })
+        Ok(LeftBehind { entries: page.entries, sent_upto: left.sent_upto, returned_by: left.returned.map(|it| it.by) })
     }
 }

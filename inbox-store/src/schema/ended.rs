@@ -23,8 +23,17 @@ pub(crate) struct RemainingQueue {
     pub(crate) first: u64,
     /// Number below which queued messages may have been sent.
     pub(crate) sent_upto: u64,
-    /// See [`inbox_api::LeftBehind::returned_by`]. It is stored only if it is set.
-    pub(crate) returned_by: Option<u64>,
+    /// Stored only if it is set.
+    pub(crate) returned: Option<Returned>,
+}
+
+/// Marks a queue of messages that a member could not take.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Returned {
+    /// Number of the member's session.
+    pub(crate) by: u64,
+    /// Number of the last message.
+    pub(crate) last: u64,
 }
 
 pub(crate) fn key(incarnation: u64) -> [u8; 9] {
@@ -37,10 +46,10 @@ pub(crate) fn encode(id: &ClientKey, subscriptions: u64, left: Option<RemainingQ
     put_varint(&mut out, subscriptions);
     put_prefixed(&mut out, id.tenant.as_str().as_bytes());
     put_prefixed(&mut out, id.client.as_str().as_bytes());
-    if let Some(RemainingQueue { first, sent_upto, returned_by }) = left {
+    if let Some(RemainingQueue { first, sent_upto, returned }) = left {
         put_varint(&mut out, first);
         put_varint(&mut out, sent_upto);
-        returned_by.into_iter().for_each(|session| put_varint(&mut out, session));
+        returned.into_iter().flat_map(|it| [it.by, it.last]).for_each(|number| put_varint(&mut out, number));
     }
     out
 }
@@ -62,7 +71,8 @@ pub(crate) fn decode(value: Bytes) -> Result<(ClientKey, u64, Option<RemainingQu
 
 fn read_remaining(r: &mut Reader) -> Result<RemainingQueue, WireError> {
     let (first, sent_upto) = (r.varint()?, r.varint()?);
-    Ok(RemainingQueue { first, sent_upto, returned_by: (!r.is_empty()).then(|| r.varint()).transpose()? })
+    let returned = if r.is_empty() { None } else { Some(Returned { by: r.varint()?, last: r.varint()? }) };
+    Ok(RemainingQueue { first, sent_upto, returned })
 }
 
 #[cfg(test)]
@@ -76,11 +86,13 @@ mod tests {
             tenant in "[a-z]{1,9}",
             client in ".{1,20}",
             subscriptions in any::<u64>(),
-            left in any::<Option<(u64, u64, Option<u64>)>>(),
+            left in any::<Option<(u64, u64, Option<(u64, u64)>)>>(),
         ) {
             prop_assume!(!client.contains('\0'));
             let id = ClientKey { tenant: tenant_id(tenant.into()).unwrap(), client: client_id(client.into()).unwrap() };
-            let left = left.map(|(first, sent_upto, returned_by)| RemainingQueue { first, sent_upto, returned_by });
+            let left = left.map(|(first, sent_upto, returned)| {
+                RemainingQueue { first, sent_upto, returned: returned.map(|(by, last)| Returned { by, last }) }
+            });
             prop_assert_eq!(decode(encode(&id, subscriptions, left).into()), Ok((id, subscriptions, left)));
         }
 

@@ -1,6 +1,6 @@
 //! Start, takeover and end of persistent sessions in the replicated state, including their wills.
 
-use super::{EndedInbox, Notice, State, Timer, WaitingWill};
+use super::{Notice, State, Timer, WaitingWill};
 use crate::command::AttachForm;
 use crate::corrupt;
 use crate::inbox::Inbox;
@@ -493,11 +493,9 @@ impl State {
         if inbox.subscriptions.all > 0 || hands_on {
             // The subscriptions stay until their routes are removed.
             let (first, sent_upto) = (inbox.seqs.first(), inbox.queue.sent_upto);
-            let left = hands_on.then_some(RemainingQueue { first, sent_upto, returned_by: None });
+            let left = hands_on.then_some(RemainingQueue { first, sent_upto, returned: None });
             space.put(&ended::key(incarnation), &ended::encode(&inbox.id, inbox.subscriptions.all, left));
-            let (id, subscriptions) = (inbox.id.clone(), inbox.subscriptions.all);
-            self.ended.insert(incarnation, EndedInbox { id, subscriptions, left, tell_at: WallMs(0) });
-            self.set_timer(WallMs(0), Timer::Ended(incarnation));
+            self.add_ended(incarnation, inbox.id.clone(), inbox.subscriptions.all, left);
         } else if self.ledger.leads {
             self.notices.push(Notice::Ended(inbox.id.clone(), incarnation, Vec::new()));
         }

@@ -70,8 +70,7 @@ impl State {
     /// these sessions any more.
     pub(super) fn settle_ended(&mut self, incarnations: &[u64], space: &mut dyn KvSpace) -> Result<Bytes, KvError> {
         for &incarnation in incarnations {
-            let Some(ended) = self.ended.remove(&incarnation) else { continue };
-            self.timers.remove(&(ended.tell_at, Timer::Ended(incarnation)));
+            let Some(ended) = self.remove_ended(incarnation) else { continue };
             space.delete(&ended::key(incarnation));
             if let Some(left) = ended.left {
                 space.put(&doomed::key(incarnation), &doomed::encode(left.first));

@@ -4,7 +4,7 @@
 //! queued messages that were added after the cursor was written. So the cost does not depend on how many messages are
 //! queued. Only if a cursor lacks the gaps of its queue, because there were too many, the whole queue is read.
 
-use super::{EndedInbox, State, Timer, WaitingWill};
+use super::{State, Timer, WaitingWill};
 use crate::corrupt;
 use crate::inbox::{Inbox, Released};
 use crate::ledger::TenantUsage;
@@ -77,9 +77,7 @@ impl State {
         while let Some(will) = self.first_will(incarnation) {
             self.remove_will(will);
         }
-        if let Some(ended) = self.ended.remove(&incarnation) {
-            self.timers.remove(&(ended.tell_at, Timer::Ended(incarnation)));
-        }
+        self.remove_ended(incarnation);
         if let Some(id) = id.or(before.map(|inbox| inbox.id))
             && let Some(value) = keys.get(&inbox::key(&id))?
         {
@@ -146,8 +144,7 @@ impl State {
         each(keys, scope.keys(KeyKind::Ended), |key, value| {
             let incarnation = incarnation_of(key).ok_or(WireError::Truncated)?;
             let (id, subscriptions, left) = ended::decode(Bytes::copy_from_slice(value))?;
-            self.ended.insert(incarnation, EndedInbox { id: Arc::new(id), subscriptions, left, tell_at: WallMs(0) });
-            self.timers.insert((WallMs(0), Timer::Ended(incarnation)));
+            self.add_ended(incarnation, Arc::new(id), subscriptions, left);
             Ok(())
         })
     }

@@ -51,7 +51,6 @@ use changes::Changes;
 use inbox_api::{PendingWill, SessionVersion};
 use journal::Journal;
 use remote_nodes::RemoteNodes;
-use returned::Returning;
 use sources::Seen;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -79,7 +78,8 @@ pub(crate) struct State {
     holders: BTreeMap<NodeRun, u64>,
     /// Ended sessions to which subscription routes may still exist, and queues of [`returned`] messages.
     ended: BTreeMap<u64, EndedInbox>,
-    returning: Returning,
+    /// Those of `ended` that have left a queue, by client.
+    left_queues: BTreeSet<(Arc<ClientKey>, u64)>,
     /// Index of the last log entry in which a session gave a message away, or 0 if none has since the state was loaded.
     given_at: u64,
     /// Queues of ended sessions that are being removed, with the number of the next message to remove.
@@ -172,7 +172,7 @@ impl State {
             will_gone: false,
             holders: BTreeMap::new(),
             ended: BTreeMap::new(),
-            returning: Returning::default(),
+            left_queues: BTreeSet::new(),
             given_at: 0,
             doomed: BTreeMap::new(),
             sources: BTreeMap::new(),

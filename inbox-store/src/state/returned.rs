@@ -2,58 +2,84 @@
 //!
 //! Such *returned* messages are stored like the queue of an ended session, under a new session number. The broker
 //! passes them on in the same way, so another member gets each of them once, whatever fails in between.
+//!
+//! A queue of returned messages is reported to the broker only when the client's earlier queues are gone, which keeps
+//! the messages in order. Until then it can grow. Afterwards it can't, because the broker deletes it when it is done.
 
 use super::{EndedInbox, State, Timer};
 use crate::command::client_tag;
-use crate::schema::ended::{self, RemainingQueue};
+use crate::schema::ended::{self, RemainingQueue, Returned};
 use crate::schema::entry::{self, EntryBody, EntryHead};
 use base_kv_api::{ApplyCx, KvSpace};
 use base_types::{ClientKey, QoS, WallMs};
 use inbox_api::RANGES;
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// Queues of returned messages that the current log entry has created. Only that entry may add to them, because the
-/// broker deletes a queue once it has passed on the messages that it found there.
-#[derive(Debug, Default)]
-pub(super) struct Returning {
-    index: u64,
-    /// Number of each queue and of its last message, by the member and the number of its session.
-    queues: BTreeMap<(ClientKey, u64), (u64, u64)>,
-}
-
 impl State {
-    /// Stores a message for other members of the shared subscriptions in `head`. `member` was chosen for it.
+    /// Stores a message for other members of the shared subscriptions in `head`. The session `by` was chosen for it.
     pub(super) fn keep_returned(
         &mut self,
         cx: &ApplyCx,
-        member: (ClientKey, u64),
+        (id, by): (&Arc<ClientKey>, u64),
         head: EntryHead,
         body: &EntryBody,
         space: &mut dyn KvSpace,
     ) {
-        if self.returning.index != cx.index {
-            self.returning = Returning { index: cx.index, queues: BTreeMap::new() };
-        }
-        let (number, seq) = match self.returning.queues.get(&member) {
-            Some(&(number, last)) => (number, last + 1),
-            None => (self.add_returned_queue(cx, &member, space), 1),
+        let newest = self.queues_left_by(id).next_back().filter(|number| self.is_waiting(*number));
+        let growing = newest.and_then(|number| Some((number, self.left(number)?.returned.filter(|it| it.by == by)?)));
+        let (number, last) = match growing {
+            Some((number, Returned { last, .. })) => (number, last + 1),
+            None => {
+                let range = client_tag(id.client.as_str()) as usize % RANGES;
+                (self.allot(cx, Some(range as u8), space).incarnation, 1)
+            }
         };
-        self.returning.queues.insert(member, (number, seq));
+        let left = Some(RemainingQueue { first: 1, sent_upto: 0, returned: Some(Returned { by, last }) });
+        space.put(&ended::key(number), &ended::encode(id, 0, left));
+        match self.ended.get_mut(&number) {
+            Some(ended) => ended.left = left,
+            None => self.add_ended(number, Arc::clone(id), 0, left),
+        }
         // An ended session passes on no entry with QoS 0, but the next member may have subscribed with a higher one.
         let head = EntryHead { qos: QoS::AtLeastOnce, ..head };
         self.scratch.clear();
         entry::encode(&head, body, &mut self.scratch);
-        space.put_new(&entry::key(number, seq), &self.scratch);
+        space.put_new(&entry::key(number, last), &self.scratch);
     }
 
-    fn add_returned_queue(&mut self, cx: &ApplyCx, (id, session): &(ClientKey, u64), space: &mut dyn KvSpace) -> u64 {
-        let range = client_tag(id.client.as_str()) as usize % RANGES;
-        let number = self.allot(cx, Some(range as u8), space).incarnation;
-        let left = Some(RemainingQueue { first: 1, sent_upto: 0, returned_by: Some(*session) });
-        space.put(&ended::key(number), &ended::encode(id, 0, left));
-        self.ended.insert(number, EndedInbox { id: Arc::new(id.clone()), subscriptions: 0, left, tell_at: WallMs(0) });
+    /// Returns whether this is a queue of returned messages behind an earlier queue of its client.
+    pub(crate) fn is_waiting(&self, number: u64) -> bool {
+        let Some(ended) = self.ended.get(&number) else { return false };
+        ended.left.is_some_and(|left| left.returned.is_some()) && self.queues_left_by(&ended.id).next() != Some(number)
+    }
+
+    fn queues_left_by(&self, id: &Arc<ClientKey>) -> impl DoubleEndedIterator<Item = u64> {
+        self.left_queues.range((Arc::clone(id), 0)..=(Arc::clone(id), u64::MAX)).map(|(_, number)| *number)
+    }
+
+    pub(super) fn add_ended(
+        &mut self,
+        number: u64,
+        id: Arc<ClientKey>,
+        subscriptions: u64,
+        left: Option<RemainingQueue>,
+    ) {
+        self.left_queues.extend(left.map(|_| (Arc::clone(&id), number)));
+        self.ended.insert(number, EndedInbox { id, subscriptions, left, tell_at: WallMs(0) });
         self.set_timer(WallMs(0), Timer::Ended(number));
-        number
+    }
+
+    /// Removes an ended session from the state, and makes a queue that has waited for it due.
+    pub(super) fn remove_ended(&mut self, number: u64) -> Option<EndedInbox> {
+        let ended = self.ended.remove(&number)?;
+        self.timers.remove(&(ended.tell_at, Timer::Ended(number)));
+        let was_first = self.queues_left_by(&ended.id).next() == Some(number);
+        self.left_queues.remove(&(Arc::clone(&ended.id), number));
+        let next = self.queues_left_by(&ended.id).next();
+        if let Some(next) = next.filter(|_| was_first) {
+            self.told_ended(next, WallMs(0));
+            self.woken = true;
+        }
+        Some(ended)
     }
 }

@@ -83,7 +83,7 @@ impl State {
         space: &mut dyn KvSpace,
     ) -> Result<Bytes, KvError> {
         let Some(inbox) = self.owned(version) else { return Ok(reply::fenced()) };
-        let member = ((*inbox.id).clone(), version.incarnation);
+        let id = inbox.id.clone();
         // A handover that has begun identifies its copies by their position in the groups of the entry.
         let leaving = inbox.leaving.seqs();
         let stays = |seq: u64| inbox.seqs.contains(seq) && leaving.binary_search(&seq).is_err();
@@ -99,7 +99,13 @@ impl State {
             let (leaves, groups) = (surplus.is_all(head.qos), remove_surplus(&mut head, surplus));
             if !groups.is_empty() {
                 stored.shared().map(|id| self.ledger.refer(id, space)).transpose()?;
-                self.keep_returned(cx, member.clone(), EntryHead { groups, ..head.clone() }, &stored, space);
+                self.keep_returned(
+                    cx,
+                    (&id, version.incarnation),
+                    EntryHead { groups, ..head.clone() },
+                    &stored,
+                    space,
+                );
             }
             if let Some(inbox) = self.inboxes.get_mut(&version.incarnation).filter(|_| leaves) {
                 inbox.remove(*seq, &mut self.ledger, space)?;

@@ -470,7 +470,7 @@ fn any_matches(filters: &[SubscriptionFilter], topic: &TopicName) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::{PRECHECK_LASTS, Precheck, complete, review_regularly};
+    use super::{PAGE, PRECHECK_LASTS, Precheck, complete, review_regularly};
     use crate::records::counters;
     use crate::shard::detach_test::with_will;
     use crate::testing::{Cluster, Device, Fate, Member, clean, persistent, publish, until};
@@ -776,6 +776,32 @@ mod tests {
         until("the next member is chosen", || inboxes.has_come()).await;
         inboxes.release().await;
         assert_eq!(cluster.connect(0, persistent(Version::V5, "other")).await.payload().await, "the job");
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn returned_jobs_keep_their_order_although_the_first_ones_are_slow() {
+        let (cluster, policy) = start().await;
+        let Member { node, to_inboxes, .. } = &cluster.members[0];
+        subscribe_and_leave(&cluster, "device", &["$oshare/group/secret"]).await;
+        let mut publisher = cluster.connect(0, clean(Version::V5, "writer")).await;
+        for job in std::iter::repeat_n("early job", PAGE).chain(["late job"]) {
+            publisher.publish(publish("secret", job, QoS::AtLeastOnce, 1)).await;
+        }
+        subscribe_and_leave(&cluster, "other", &["$oshare/group/secret"]).await;
+        to_inboxes.doom("early job", Fate::Late);
+        policy.denies.store(true, Ordering::Relaxed);
+        cluster.connect(0, persistent(Version::V5, "device")).await.closed().await;
+        until("the first job is on its way", || to_inboxes.has_come()).await;
+        // The cleanup of a later session proves that the cleanup has not waited for the first job.
+        subscribe_and_leave(&cluster, "witness", &["open"]).await;
+        cluster.connect(0, clean(Version::V5, "witness")).await;
+        until("the later session is cleaned up", || node.dist.route_count() == 1 && node.inbox.stats().ended <= 2)
+            .await;
+        let queued = || node.inbox.view(&key("other"), 0, 2 * PAGE).unwrap().unwrap().entries;
+        assert!(queued().iter().all(|entry| entry.message.payload == "early job"));
+        to_inboxes.release().await;
+        until("all jobs have arrived", || queued().len() == PAGE + 1).await;
+        assert_eq!(queued()[PAGE].message.payload, "late job");
     }
 
     /// Leaves a session as the crash of its node does. Its queue has three messages on `secret`, and one on `open`.

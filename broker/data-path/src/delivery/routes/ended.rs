@@ -7,7 +7,8 @@ use base_types::{ClientKey, ConnectionOrder, SubscriptionFilter, SubscriptionOpt
 use dist_worker::api::{Receiver, Route};
 use futures_util::stream::{self, FuturesUnordered, StreamExt};
 use inbox_api::Giver;
-use std::collections::{BTreeMap, HashSet};
+use std::collections::HashSet;
+use std::future::ready;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
@@ -16,8 +17,8 @@ use tracing::debug;
 
 /// Maximum number of ended sessions whose routes are removed together.
 const BATCH: usize = 64;
-/// Number of clients of a batch whose messages are passed on at the same time.
-const CLIENTS_AT_ONCE: usize = 8;
+/// Number of queues of a batch that are passed on at the same time.
+const QUEUES_AT_ONCE: usize = 8;
 /// Time after which the next batch begins beside an unfinished one, up to [`BATCHES_MAX`]. Messages for a range without
 /// a majority wait for long, and must not hold back the others.
 const STALLED: Duration = Duration::from_millis(500);
@@ -94,23 +95,16 @@ async fn clean_up(node: &Arc<Node>, mut sessions: Vec<Ended>) -> Result<(), Stri
     } else if !node.dist.catch_up().await {
         return Err("the route store has no leader".to_owned());
     }
-    let mut clients: BTreeMap<ClientKey, Vec<Ended>> = BTreeMap::new();
-    sessions.into_iter().for_each(|ended| clients.entry(ended.inbox.clone()).or_default().push(ended));
-    let passing = stream::iter(clients.into_values()).map(|queues| pass_on(node, queues));
-    let done = passing.buffer_unordered(CLIENTS_AT_ONCE).concat().await;
+    let passing = stream::iter(sessions).map(|ended| pass_on(node, ended)).buffer_unordered(QUEUES_AT_ONCE);
+    let done: Vec<_> = passing.filter_map(ready).collect().await;
     node.inbox.settle_ended(&done).await.map_err(|error| error.to_string())
 }
 
-/// Passes on the queues of one client in their order, and returns those that are done.
-async fn pass_on(node: &Arc<Node>, queues: Vec<Ended>) -> Vec<(ClientKey, u64)> {
-    let mut done = Vec::new();
-    for ended in queues {
-        match ended.as_member().pass_on_left(node).await {
-            Ok(()) => done.push((ended.inbox, ended.incarnation)),
-            Err(error) => {
-                debug!(client = %ended.inbox.client, %error, "the messages of this client's ended session could not be passed on yet; tries again when the store reports the session again");
-            }
-        }
+/// Passes on a queue, and returns its session if that has succeeded.
+async fn pass_on(node: &Arc<Node>, ended: Ended) -> Option<(ClientKey, u64)> {
+    if let Err(error) = ended.as_member().pass_on_left(node).await {
+        debug!(client = %ended.inbox.client, %error, "the messages of this client's ended session could not be passed on yet; tries again when the store reports the session again");
+        return None;
     }
-    done
+    Some((ended.inbox, ended.incarnation))
 }
