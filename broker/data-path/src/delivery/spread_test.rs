@@ -104,6 +104,27 @@ async fn a_range_without_a_leader_stops_only_the_handovers_to_its_own_sessions()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn jobs_for_a_range_without_a_leader_hold_back_no_other_group_in_their_queue() {
+    let cluster = Cluster::start_spread(1).await;
+    let (leaver, filters) = (client_in(&cluster, 3, "leaver"), ["$share/g/a", "$share/g/b"]);
+    cluster.connect(0, persistent(Version::V5, leaver)).await.subscribe_all(filters, QoS::AtLeastOnce).await;
+    let mut publisher = cluster.connect(0, clean(Version::V5, client_in(&cluster, 0, "publisher"))).await;
+    // The first group fills more than one page.
+    for topic in std::iter::repeat_n("a", 300).chain(["b"]) {
+        publisher.publish(publish(topic, "job", QoS::AtLeastOnce, 1)).await;
+    }
+    let mut workers = Vec::new();
+    for (range, filter) in (1..).zip(filters) {
+        let mut worker = cluster.connect(0, persistent(Version::V5, client_in(&cluster, range, "worker"))).await;
+        worker.subscribe(filter, QoS::AtLeastOnce).await;
+        workers.push(worker);
+    }
+    cluster.ranges[1].lead(None);
+    cluster.connect(0, clean(Version::V5, leaver)).await;
+    assert_eq!(workers[1].payload().await, "job");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_message_with_qos_2_reaches_sessions_in_all_ranges_once_although_its_publisher_changes_over() {
     let cluster = Cluster::start_spread(2).await;
     let mut subscribers = Vec::new();

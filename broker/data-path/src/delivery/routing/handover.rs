@@ -6,7 +6,7 @@ use crate::delivery::routing::Picked;
 use crate::delivery::routing::denials::Denials;
 use crate::records::counters;
 use base_types::{ClientId, ClientKey, Message, QoS, SharedFilter};
-use inbox_api::{InboxError, InboxFuture, Insert, InsertOutcome, Origin};
+use inbox_api::{GroupId, InboxError, InboxFuture, Insert, InsertOutcome, Origin};
 use std::future::ready;
 use std::sync::Arc;
 use telemetry::Metrics;
@@ -161,6 +161,10 @@ impl Passing {
 
     pub(crate) fn is_done(&self) -> bool {
         self.under_way.is_empty() && self.failed.is_empty()
+    }
+
+    pub(super) fn failed_groups(&self) -> impl Iterator<Item = GroupId> {
+        self.failed.iter().map(|handover| GroupId::of(&handover.group))
     }
 
     /// Sends one copy. Returns whether there was a member.

@@ -11,7 +11,7 @@ use crate::delivery::routing::handover::{Candidates, Doubt, Handover, Passing};
 use crate::records::counters;
 use base_types::{ClientKey, Message, QoS, SharedFilter, SubscriptionFilter, TopicFilter, TopicName};
 use bytestring::ByteString;
-use inbox_api::{Entry, Giver, Groups, InboxError, Origin, copy_number};
+use inbox_api::{Entry, Giver, GroupId, Groups, InboxError, Origin, copy_number};
 use std::collections::HashSet;
 use std::sync::Arc;
 
@@ -142,24 +142,32 @@ impl Member {
     /// Passes on the queue of an ended session, or of returned messages. Call it after the subscription routes of the
     /// session are removed. It may be called again after an error, because the store gives each message away only once.
     pub(crate) async fn pass_on_left(mut self, node: &Arc<Node>) -> Result<(), InboxError> {
-        let mut from = 0;
+        let (mut from, mut lost, mut result) = (0, 0, Ok(()));
+        // Shared subscriptions whose later messages must not overtake a failed one. The others go on.
+        let mut stuck: Vec<GroupId> = Vec::new();
         loop {
-            let left = node.inbox.left_behind(&self.inbox, self.giver.incarnation(), from).await?;
-            let Some(last) = left.entries.last() else { return Ok(()) };
+            let mut left = node.inbox.left_behind(&self.inbox, self.giver.incarnation(), from).await?;
+            let Some(last) = left.entries.last() else { break };
             from = last.seq + 1;
             self.session = left.returned_by.unwrap_or(self.session);
+            left.entries.retain(|entry| !self.filters.groups_of(entry).ids().iter().any(|id| stuck.contains(id)));
             let (passings, remaining): (Vec<_>, Vec<u64>) =
                 left.entries.iter().map(|entry| self.pass_on(node, entry, left.sent_upto)).unzip();
             let settled = Passing::settle_all(node, passings).await;
-            // After an error, the next call finds the remaining messages again.
-            let lost = settled.lost + if settled.result.is_ok() { remaining.iter().sum() } else { 0 };
-            if lost > 0 {
-                let is_withdrawn = left.returned_by.is_some() && node.inbox.may_live(&self.inbox, self.session);
-                let cause = if is_withdrawn { counters::NOT_AUTHORIZED } else { counters::SESSION_ENDED };
-                node.metrics.node().dropped.add(cause, lost);
+            for id in settled.failed.iter().flat_map(Passing::failed_groups) {
+                stuck.extend((!stuck.contains(&id)).then_some(id));
             }
-            settled.result?;
+            lost += settled.lost + remaining.iter().sum::<u64>();
+            result = result.and(settled.result);
         }
+        // After an error, the next call finds the lost messages again.
+        if result.is_ok() && lost > 0 {
+            let is_withdrawn =
+                self.session != self.giver.incarnation() && node.inbox.may_live(&self.inbox, self.session);
+            let cause = if is_withdrawn { counters::NOT_AUTHORIZED } else { counters::SESSION_ENDED };
+            node.metrics.node().dropped.add(cause, lost);
+        }
+        result
     }
 }
 
