@@ -318,6 +318,7 @@ impl Nodes {
             Import(data) => self.import(tenant, data).await?,
 
             CommitAll => backups.commit_all().await?,
+            HoldHandovers => backups.hold_handovers(),
             OpenSessions { backup } => backups.open_sessions(backup, None, false).await?,
             OpenSessionsAndStreams { backup } => backups.open_sessions(backup, None, true).await?,
             ListReplicas => backups.list_replicas(),

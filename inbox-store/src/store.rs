@@ -81,6 +81,7 @@ impl Spread {
             ranges: ranges.clone(),
             publishers: Arc::default(),
             givers: Arc::default(),
+            held_until: Arc::default(),
             runtime: Handle::current(),
         };
         Self { ranges, spreader: Arc::new(spreader), forgetting }
@@ -836,7 +837,7 @@ impl InboxStore {
         self.range_of(inbox).left_behind(incarnation, from_seq).await
     }
 
-    /// Returns a value that changes whenever a message moves from one queue to another ([`Origin::Left`]). Snapshots
+    /// Returns a value that changes whenever a message moves to a queue in another range ([`Origin::Left`]). Snapshots
     /// of several ranges can all lack such a message, unless this value is the same before and after them. It is empty
     /// with a single range, and while a node runs release 0.3.0.
     ///
@@ -847,6 +848,14 @@ impl InboxStore {
             return Ok(Vec::new());
         }
         join_all(self.ranges().all().iter().map(|range| range.given_at())).await.into_iter().collect()
+    }
+
+    /// Keeps this node from changing [`Self::handovers`] for a while. Messages still reach their new queues, but stay
+    /// in the old ones too.
+    pub fn hold_handovers(&self, time: Duration) {
+        if let Some(spread) = self.spread_now() {
+            *spread.spreader.held_until.lock() = Some(tokio::time::Instant::now() + time);
+        }
     }
 
     /// Waits until this node knows everything about the sessions that was committed before the call.

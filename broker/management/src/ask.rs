@@ -195,6 +195,9 @@ questions! {
     /// Waits until the stores have committed everything that the node has requested before, such as the
     /// acknowledgements of its clients. The answer is the number of sessions in the ranges that the node leads.
     CommitAll -> u64;
+    /// Lets the node keep messages that move to another range of the sessions in their old queues too, for a moment, so
+    /// that a backup finds them. Release 0.3.0 doesn't know this request.
+    HoldHandovers -> ();
     /// Lets the node make a snapshot of the sessions in the ranges that it leads, for a backup that another node makes.
     /// The answer is a list with the indices of these ranges.
     OpenSessions {

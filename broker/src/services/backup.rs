@@ -82,6 +82,8 @@ const BLOCKS_WAITING: usize = 4;
 /// session is passing messages to other members of its shared subscriptions.
 const BEGINS_WITHIN: Duration = Duration::from_secs(8);
 const TRY_AGAIN: Duration = Duration::from_millis(250);
+/// Time for which a node holds its handovers between ranges, if one of them has spoiled an attempt.
+const HOLD_HANDOVERS: Duration = Duration::from_secs(2);
 
 /// Shared settings about backups, and the backups for which this node reads data.
 pub(crate) struct Backups {
@@ -133,6 +135,10 @@ impl Backups {
     /// See [`commit_all`].
     pub(crate) async fn commit_all(&self) -> Result<u64, AskError> {
         commit_all(&self.node).await
+    }
+
+    pub(crate) fn hold_handovers(&self) {
+        self.node.inbox.hold_handovers(HOLD_HANDOVERS);
     }
 }
 
@@ -333,7 +339,11 @@ impl Source {
                 if by_leaders {
                     elsewhere =
                         self.runtime.block_on(Elsewhere::open(self.membership.as_ref(), &id, self.with_streams));
-                    if !elsewhere.completes(sessions.ranges(), ranges) || handovers()? != earlier {
+                    if !elsewhere.completes(sessions.ranges(), ranges) {
+                        return Ok(());
+                    }
+                    if handovers()? != earlier {
+                        self.runtime.block_on(self.hold_handovers());
                         return Ok(());
                     }
                 }
@@ -354,6 +364,14 @@ impl Source {
             })
         })?;
         Ok(is_written)
+    }
+
+    /// Asks all nodes to hold their handovers for the next attempt, which notices if one has not.
+    async fn hold_handovers(&self) {
+        self.node.inbox.hold_handovers(HOLD_HANDOVERS);
+        let Some(membership) = &self.membership else { return };
+        let members = membership.cluster.members().borrow().clone();
+        join_all(members.live_peers().map(|it| peers::ask(&*membership.rpc, it.run.node, ask::HoldHandovers))).await;
     }
 
     /// Reads which stream has each name now, from the ranges that answer.

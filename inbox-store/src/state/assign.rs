@@ -52,7 +52,7 @@ impl State {
         Ok(reply::assigned(&Assigned::To { chosen, settled }))
     }
 
-    /// Returns a number that changes whenever a session gives a message away.
+    /// Returns a number that changes whenever a session gives a message to another range.
     pub(crate) fn given_at(&self) -> u64 {
         self.given_at
     }

@@ -7,6 +7,7 @@ use crate::inbox::{Inbox, NewEntry};
 use crate::ledger::Ledger;
 use crate::limits;
 use crate::reply;
+use crate::schema::assigned;
 use crate::schema::body::{self, BodyId};
 use crate::schema::entry::{EntryBody, EntryHead};
 use crate::schema::inbound::Progress;
@@ -52,10 +53,12 @@ impl State {
                     // None of the receivers exists, so keep the entry for another receiver.
                     return Ok(reply::outcomes(&vec![InsertOutcome::NoInbox; insert.receivers.len()]));
                 }
+                if insert.receivers.is_empty() && space.get(&assigned::key(giver.incarnation(), seq))?.is_some() {
+                    self.given_at = cx.index;
+                }
                 if !self.take_left(giver, seq, space)? {
                     return Ok(reply::all_repeated());
                 }
-                self.given_at = cx.index;
             }
         }
         Ok(reply::outcomes(&self.queue(cx, insert, None, space)?))

@@ -80,7 +80,8 @@ pub(crate) struct State {
     ended: BTreeMap<u64, EndedInbox>,
     /// Those of `ended` that have left a queue, by client.
     left_queues: BTreeSet<(Arc<ClientKey>, u64)>,
-    /// Index of the last log entry in which a session gave a message away, or 0 if none has since the state was loaded.
+    /// Index of the last log entry in which a session gave a message to another range, or 0 if none has since the state
+    /// was loaded.
     given_at: u64,
     /// Queues of ended sessions that are being removed, with the number of the next message to remove.
     doomed: BTreeMap<u64, u64>,

@@ -677,6 +677,20 @@ async fn a_backup_can_tell_that_a_message_has_moved_to_another_range() {
     assert_ne!(cluster.stores[0].handovers().await, earlier);
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_held_handover_reaches_the_new_queue_but_leaves_the_old_one_later() {
+    let cluster = Cluster::new();
+    let (store, sessions) = (&cluster.stores[1], cluster.sessions(&[1, 5], None).await);
+    store.insert(insert(b"left", receivers(&sessions[..1]))).await.unwrap();
+    let earlier = store.handovers().await;
+    store.hold_handovers(Duration::from_secs(2));
+    let mut handover = store.insert(given(&sessions[0], 1, &sessions[1]));
+    assert!(tokio::time::timeout(Duration::from_secs(1), &mut handover).await.is_err());
+    assert_eq!((cluster.queues(&sessions).await.concat().len(), store.handovers().await), (2, earlier));
+    handover.await.unwrap();
+    assert_eq!(cluster.queues(&sessions).await.concat().len(), 1);
+}
+
 #[tokio::test]
 async fn a_connection_gives_messages_away_in_any_order_and_leaves_no_growing_record() {
     let cluster = Cluster::new();
