@@ -472,7 +472,8 @@ fn describe(keys: &dyn KvRead, id: ClientKey, record: &InboxRecord) -> Result<In
         limits: record.limits,
         detached_at: match record.holder {
             Holder::Attached(_) => None,
-            Holder::DetachedAt(at) => Some(at),
+            // A paused session has the time of the backup from which it comes, and has not aged since.
+            Holder::DetachedAt(at) => Some(at).filter(|_| !record.is_paused),
         },
         // Entries may have been queued after the cursor was written, but fewer than `EVERY`.
         next: queue.as_ref().map_or(1, |cursor| cursor.seqs.next()) + EVERY,

@@ -272,6 +272,15 @@ async fn a_backup_brings_sessions_and_wills_to_another_node() {
 }
 
 #[tokio::test]
+async fn a_paused_session_is_exported_without_the_age_of_its_backup() {
+    let node = Node::new();
+    let paused = |state| ImportedState { is_restored: true, is_paused: true, detached_at: Some(START), ..state };
+    node.store.import(ImportedSession { state: session().state.map(paused), ..session() }).await.unwrap();
+    let Some(Exported::Session(first)) = exported(&node).into_iter().next() else { panic!("no session") };
+    assert_eq!(first.state.unwrap().detached_at, None);
+}
+
+#[tokio::test]
 async fn a_restored_session_keeps_its_remaining_time_until_the_restore_ends() {
     let (node, backup) = (Node::new(), START.plus_secs(40));
     for (number, name) in (1..).zip(["in time", "late"]) {
