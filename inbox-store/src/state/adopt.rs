@@ -1,6 +1,7 @@
 //! Import of persistent sessions from another cluster that was joined to this one, as a change of the replicated state.
 
 use super::attach::subscriptions;
+use super::withdrawal::remove_surplus;
 use super::{Notice, State, Timer, later};
 use crate::command::AdoptOptions;
 use crate::corrupt;
@@ -20,7 +21,7 @@ use crate::transfer::import::Added;
 use base_kv_api::{ApplyCx, KvError, KvSpace};
 use base_types::{ClientKey, Message, SubscriptionFilter, SubscriptionOptions, WallMs};
 use bytes::Bytes;
-use inbox_api::{DEFERRED_SECS, InboxStats, SessionRules, SessionVersion, WillFate};
+use inbox_api::{DEFERRED_SECS, InboxStats, SessionRules, SessionVersion, Surplus, WillFate};
 use std::sync::Arc;
 use std::time::Duration;
 use topic_trie::TopicTrie;
@@ -77,13 +78,19 @@ fn take_unknown(
     Ok(unknown)
 }
 
-/// Returns whether one of the filters matches the topic of an encoded message.
-fn is_matched(filters: &TopicTrie<()>, message: &[u8]) -> bool {
-    let mut is_matched = false;
-    if let Some(topic) = Message::topic_in(message) {
-        filters.for_each_match(topic, |()| is_matched = true);
-    }
-    is_matched
+/// Subscriptions of a session, by their topic filters.
+type Subscriptions = TopicTrie<Vec<(SubscriptionFilter, SubscriptionOptions)>>;
+
+/// Returns the part of an imported entry that none of the subscriptions calls for.
+fn surplus_of(subscriptions: &Subscriptions, head: &EntryHead, message: &Bytes) -> Surplus {
+    let mut surplus = Surplus::whole(&head.subscription_identifiers, &head.groups);
+    let Ok(message) = Message::decode(message.clone()) else { return surplus };
+    subscriptions.for_each_match(message.topic.as_str(), |found| {
+        for (filter, options) in found.iter().filter(|(filter, _)| head.groups.fits(filter, &message)) {
+            surplus.subtract(filter, *options);
+        }
+    });
+    surplus
 }
 
 impl State {
@@ -162,13 +169,13 @@ impl State {
                 adopted
             }
             (Part::Entries(entries), Some(adopted)) => {
-                let adopted = self.adopt_entries(adopted, entries, false, options, space)?;
+                let adopted = self.adopt_entries(cx, adopted, entries, false, options, space)?;
                 note_restored(adopted, incarnation, space)?;
                 adopted
             }
             (Part::ArchivedEntries(entries), Some(adopted)) if self.inboxes.contains_key(&adopted.target) => {
                 let unknown = take_unknown(&key, entries, space)?;
-                let adopted = self.adopt_entries(adopted, &unknown, true, options, space)?;
+                let adopted = self.adopt_entries(cx, adopted, &unknown, true, options, space)?;
                 note_restored(adopted, incarnation, space)?;
                 adopted
             }
@@ -366,14 +373,14 @@ impl State {
         Ok(())
     }
 
-    /// Returns the topic filters of a session, unless it still is as the import has created it.
-    fn filters_if_used(&self, adopted: Adopted, space: &dyn KvSpace) -> Result<Option<TopicTrie<()>>, KvError> {
+    /// Returns the subscriptions of a session, unless it still is as the import has created it.
+    fn filters_if_used(&self, adopted: Adopted, space: &dyn KvSpace) -> Result<Option<Subscriptions>, KvError> {
         if self.inboxes.get(&adopted.target).is_none_or(|inbox| adopted.whole && inbox.record.version.attach == 1) {
             return Ok(None);
         }
         let mut filters = TopicTrie::new();
-        for (filter, _) in subscriptions(adopted.target, space)?.iter().filter(|(it, _)| it.stream().is_none()) {
-            filters.insert(filter.topic_filter(), ());
+        for (filter, options) in subscriptions(adopted.target, space)? {
+            filters.get_or_insert_with(filter.topic_filter(), Vec::new).push((filter.clone(), options));
         }
         Ok(Some(filters))
     }
@@ -382,9 +389,10 @@ impl State {
     /// acknowledged these messages to their publishers. With `is_archived`, the caller has left out the repetitions.
     ///
     /// A message is authorized through its subscription, which a session in use may have lost during the import, or
-    /// never gained. Such a message counts as discarded with the session that it comes from.
+    /// never gained. Such a message is returned to its shared subscriptions, or counts as discarded with its session.
     fn adopt_entries(
         &mut self,
+        cx: &ApplyCx,
         mut adopted: Adopted,
         entries: &[(u64, EntryHead, Bytes)],
         is_archived: bool,
@@ -394,15 +402,24 @@ impl State {
         let filters = if authorizes { self.filters_if_used(adopted, space)? } else { None };
         let (target, first) = (adopted.target, if is_archived { 0 } else { adopted.next_seq });
         for (seq, head, message) in entries.iter().filter(|(seq, ..)| *seq >= first) {
-            let Some(inbox) = self.inboxes.get_mut(&target) else { break };
-            if filters.as_ref().is_some_and(|filters| !is_matched(filters, message)) {
-                self.ledger.count(|stats| {
-                    stats.stored += 1;
-                    stats.discarded += 1;
-                });
-                continue;
+            let mut new = NewEntry { head: head.clone(), body: EntryBody::Inline(message.clone()) };
+            let surplus = filters.as_ref().map(|filters| surplus_of(filters, head, message));
+            let groups = surplus.as_ref().map(|it| remove_surplus(&mut new.head, it)).unwrap_or_default();
+            let is_returned = !groups.is_empty();
+            if let Some(id) = self.inboxes.get(&target).filter(|_| is_returned).map(|inbox| inbox.id.clone()) {
+                self.keep_returned(cx, (&id, target), EntryHead { groups, ..head.clone() }, &new.body, space);
             }
-            let new = NewEntry { head: head.clone(), body: EntryBody::Inline(message.clone()) };
+            // The client may also have ended the session meanwhile.
+            let Some(inbox) = self.inboxes.get_mut(&target).filter(|_| surplus.is_none_or(|it| it.above.is_some()))
+            else {
+                if target != 0 && !is_returned {
+                    self.ledger.count(|stats| {
+                        stats.stored += 1;
+                        stats.discarded += 1;
+                    });
+                }
+                continue;
+            };
             // In another archive, the number may belong to a message that waits for its PUBCOMP.
             let is_released = is_archived && inbox.released.iter().any(|released| released.seq == *seq);
             // Entries keep their old numbers only if the client has not connected since the import began: the

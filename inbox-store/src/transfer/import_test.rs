@@ -184,6 +184,27 @@ async fn a_subscription_that_ends_during_an_import_gets_no_later_message() {
 }
 
 #[tokio::test]
+async fn jobs_that_a_session_cannot_take_during_its_import_are_returned_or_counted() {
+    for ends in [false, true] {
+        let (node, mut session) = (Node::new(), session());
+        session.messages.iter_mut().for_each(|entry| entry.groups = crate::testing::groups(1));
+        let messages = std::mem::take(&mut session.messages);
+        node.store.import(session.clone()).await.unwrap();
+        // The session has only a normal subscription, with QoS 0 and without an identifier.
+        let version = node.attach(Attach { clean_start: ends, ..attach("c", 100) }).await;
+        node.store
+            .import(ImportedSession { state: None, subscriptions: Vec::new(), messages, ..session })
+            .await
+            .unwrap();
+        let queue = node.store.fetch(&inbox("c"), version, 1, 100, 1 << 20).await.unwrap();
+        assert!(queue.iter().all(|it| it.qos == QoS::AtMostOnce && it.subscription_identifiers.is_empty()));
+        let stats = node.store.stats();
+        assert_eq!((queue.len(), stats.discarded), if ends { (0, 4) } else { (4, 0) });
+        assert!(ends || stats.ended == 2, "the first job is being passed on, and the others wait in one queue");
+    }
+}
+
+#[tokio::test]
 async fn a_session_that_the_import_creates_keeps_the_messages_of_its_former_subscriptions() {
     let node = Node::new();
     node.store.import(ImportedSession { subscriptions: Vec::new(), ..session() }).await.unwrap();
