@@ -289,10 +289,11 @@ impl Node {
             }
         }
         let subscribers = into.inboxes.len();
+        let may_fail_over = into.is_will && message.qos > QoS::AtMostOnce && self.other_nodes.is_in_cluster();
         for group in &into.matches.groups {
-            let picked = self.pick(tenant, group, message, live, &[]);
-            let is_deduplicated = message.qos == QoS::ExactlyOnce || into.is_will && message.qos > QoS::AtMostOnce;
-            if is_deduplicated && !group.inboxes.is_empty() {
+            let picked = may_fail_over.then(|| self.pick_for_will(tenant, group, message)).flatten();
+            let picked = picked.or_else(|| self.pick(tenant, group, message, live, &[]));
+            if (message.qos == QoS::ExactlyOnce || may_fail_over) && !group.inboxes.is_empty() {
                 record_choice(into.members.get_or_insert_default(), picked.as_ref(), &into.inboxes[..subscribers]);
             }
             match picked {

@@ -326,7 +326,7 @@ impl Will<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::{Cluster, Fate, persistent, until};
+    use crate::testing::{Cluster, Fate, clean, persistent, until};
     use base_kv_api::RangeId;
     use base_types::{ClientId, QoS, TenantId, TopicName};
     use bytes::Bytes;
@@ -362,6 +362,22 @@ mod tests {
         member.to_retained.release().await;
         until("the will is deleted from its session", || member.to_inboxes.has_come()).await;
         member.to_inboxes.release().await;
+    }
+
+    /// After a failover, nothing would tell whether a member with a clean session has got a will.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn wills_go_to_the_members_with_a_stored_queue_while_one_is_connected() {
+        let cluster = Cluster::start(2).await;
+        let mut members = Vec::new();
+        for connect in [clean(Version::V5, "clean"), persistent(Version::V5, "stored")] {
+            let mut member = cluster.connect(0, connect).await;
+            member.subscribe("$share/g/state", QoS::AtLeastOnce).await;
+            members.push(member);
+        }
+        for id in ["first", "second"] {
+            cluster.connect(0, Connect { will: Some(will()), ..persistent(Version::V5, id) }).await;
+            assert_eq!(members[1].payload().await, "offline");
+        }
     }
 
     /// A node that is reloading its users and rules would deny every will.

@@ -42,12 +42,7 @@ impl Node {
         let shared: &SharedFilter = &group.filter;
         let pick_live = || live.pick(tenant, shared, message, &self.access).map(Picked::Live);
         let lives = |member: &&InboxMatch| self.may_be_member(tenant, member);
-        let may_receive = |member: &&InboxMatch| {
-            lives(member)
-                && !self.is_session_banned(tenant, &member.client, member.incarnation)
-                && !self.is_revoked_member(tenant, member, shared)
-                && self.may_receive(tenant, &member.client, member.incarnation, &message.topic)
-        };
+        let may_receive = |member: &&InboxMatch| self.is_eligible(tenant, shared, member, message);
         let others = group.nodes.iter().filter(|run| **run != self.run && !tried.contains(&run.node));
         let nodes: SmallVec<[NodeRun; 8]> = others.filter(|run| self.other_nodes.is_alive(**run)).copied().collect();
         if group.inboxes.is_empty() && nodes.is_empty() {
@@ -97,6 +92,26 @@ impl Node {
         let member =
             from.iter().chain(earlier).copied().filter(|it| it.options.qos > QoS::AtMostOnce).find(may_receive);
         member.cloned().map(Picked::Inbox).or_else(pick_banned)
+    }
+
+    /// Chooses a connected member with a stored queue, if the group has one and is not ordered. A node that repeats a
+    /// will after a failover can tell whether such a member has got it, but not whether a clean session has.
+    pub(super) fn pick_for_will(&self, tenant: &TenantId, group: &GroupMatch, message: &Message) -> Option<Picked> {
+        let is_ready = |it: &&InboxMatch| {
+            it.options.qos > QoS::AtMostOnce
+                && self.is_connected(tenant, &it.client)
+                && self.is_eligible(tenant, &group.filter, it, message)
+        };
+        let ready: SmallVec<[&InboxMatch; 8]> = group.inboxes.iter().filter(is_ready).collect();
+        (group.filter.mode != SharedMode::Ordered && !ready.is_empty())
+            .then(|| Picked::Inbox(ready[group.turn.fetch_add(1, Ordering::Relaxed) % ready.len()].clone()))
+    }
+
+    fn is_eligible(&self, tenant: &TenantId, shared: &SharedFilter, member: &InboxMatch, message: &Message) -> bool {
+        self.may_be_member(tenant, member)
+            && !self.is_session_banned(tenant, &member.client, member.incarnation)
+            && !self.is_revoked_member(tenant, member, shared)
+            && self.may_receive(tenant, &member.client, member.incarnation, &message.topic)
     }
 
     /// Chooses the member of an ordered shared subscription (`$oshare`) that always gets the messages of a publisher.
