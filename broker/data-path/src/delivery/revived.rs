@@ -30,12 +30,16 @@ pub type DeletedBelow = BTreeMap<u64, u64>;
 /// `incarnation`. `below` is from the deletions of its tenant.
 #[must_use]
 pub fn is_brought_back(below: &DeletedBelow, inbox: &ClientKey, incarnation: u64, rolled_back_at: WallMs) -> bool {
-    // The eight ranges continue the numbers of the single one.
-    let ranges = [Division::Whole, Division::Spread].map(|division| division.range_of(inbox.client.as_str()));
-    let was_assigned = ranges.iter().filter_map(|range| below.get(range)).any(|below| incarnation < *below);
     // A recovery sets the count back. If a lost node's clock was ahead, later sessions get low numbers too.
     let began = SessionVersion { incarnation, attach: 1 }.began();
-    was_assigned && began < rolled_back_at
+    was_assigned(below, inbox, incarnation) && began < rolled_back_at
+}
+
+/// Returns whether the range of a client had counted past this session number when its tenant was deleted.
+fn was_assigned(below: &DeletedBelow, inbox: &ClientKey, incarnation: u64) -> bool {
+    // The eight ranges continue the numbers of the single one.
+    let ranges = [Division::Whole, Division::Spread].map(|division| division.range_of(inbox.client.as_str()));
+    ranges.iter().filter_map(|range| below.get(range)).any(|below| incarnation < *below)
 }
 
 impl Node {
@@ -75,9 +79,9 @@ impl Node {
         if !self.routes_belong_to(&inbox.tenant, self.tenants.generation(&inbox.tenant)) {
             return Err(InboxError::Unavailable { cause: "this node is reloading the tenants".to_owned() });
         }
-        let recovered_at = self.inbox.rolled_back_at(inbox).unwrap_or(WallMs(u64::MAX));
-        let deleted = self.tenants.deleted.load();
-        Ok(deleted.get(&inbox.tenant).is_some_and(|below| is_brought_back(below, inbox, incarnation, recovered_at)))
+        // A recovery can make a later session look deleted, if a lost clock was ahead. A counted drop is the lesser
+        // harm.
+        Ok(self.tenants.deleted.load().get(&inbox.tenant).is_some_and(|below| was_assigned(below, inbox, incarnation)))
     }
 
     /// Connects a client to its stored session, or to a new one if that is revived.

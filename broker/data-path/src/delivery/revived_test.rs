@@ -131,6 +131,9 @@ async fn a_late_job_for_a_member_of_a_deleted_tenant_reaches_no_member_of_the_ne
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_handover_that_outlasts_its_tenant_chooses_no_member_of_the_next_one() {
     let cluster = Cluster::start(1).await;
+    // An earlier recovery makes no difference.
+    recover(&cluster, DeletedBelow::new());
+    cluster.skip(Duration::from_secs(1));
     let (node, inboxes) = (&cluster.members[0].node, &cluster.members[0].to_inboxes);
     cluster.connect(0, persistent(Version::V5, "first")).await.subscribe("$share/g/jobs", QoS::AtLeastOnce).await;
     let mut publisher = cluster.connect(0, clean(Version::V5, "publisher")).await;
