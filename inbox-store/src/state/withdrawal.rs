@@ -34,7 +34,7 @@ impl Inbox {
         }
     }
 
-    /// Returns what this session takes of a message. Only the time after a withdrawal needs a check.
+    /// Returns what this session takes of a message. Only a session that has had a withdrawal needs a check.
     pub(super) fn accepts(
         &self,
         cx: &ApplyCx,
@@ -42,7 +42,9 @@ impl Inbox {
         receiver: &Receiver,
         keys: &dyn KvRead,
     ) -> Result<Accepts, KvError> {
-        if self.record.withdrawn_at.is_none_or(|at| at.plus_secs(CHECK_SECS) < cx.stamped) {
+        // The choice of a member can be stored, and used by a retry at any later time.
+        let is_over = |at: WallMs| at.plus_secs(CHECK_SECS) < cx.stamped && receiver.groups.is_empty();
+        if self.record.withdrawn_at.is_none_or(is_over) {
             return Ok(Accepts::All);
         }
         let Ok(message) = Message::decode(insert.body.clone()) else { return Ok(Accepts::All) };

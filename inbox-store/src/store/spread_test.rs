@@ -289,6 +289,20 @@ async fn a_qos_2_message_for_a_member_that_has_ended_is_returned_once_whatever_i
 }
 
 #[tokio::test]
+async fn a_job_for_a_member_that_was_withdrawn_long_ago_is_returned() {
+    let clock = Arc::new(ManualClock::new(START));
+    let cluster = Cluster::with_clock(Arc::clone(&clock));
+    let mut sessions = cluster.sessions(&[1], None).await;
+    let (member, version) = &mut sessions[0];
+    let filters = vec![base_types::SubscriptionFilter::parse(&"$share/0/t".into()).unwrap()];
+    cluster.stores[1].withdraw(&inbox(member.client.as_str()), *version, filters).await.unwrap();
+    clock.advance(Duration::from_secs(3_600));
+    member.groups = crate::testing::groups(1);
+    cluster.stores[1].insert(insert(b"job", receivers(&sessions))).await.unwrap();
+    assert_eq!((cluster.queues(&sessions).await[0].len(), cluster.count_keys(KeyKind::Ended)), (0, 1));
+}
+
+#[tokio::test]
 async fn a_qos_2_message_whose_members_are_stored_does_not_fail_as_if_nothing_had_changed() {
     let cluster = Cluster::new();
     let name = name_in(0, 0);
