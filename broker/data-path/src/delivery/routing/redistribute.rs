@@ -159,6 +159,8 @@ impl Member {
             }
             lost += settled.lost + remaining.iter().sum::<u64>();
             result = result.and(settled.result);
+            // Without members, nothing above waits, and a long queue would keep this thread from Raft's tasks.
+            tokio::task::yield_now().await;
         }
         // After an error, the next call finds the lost messages again.
         if result.is_ok() && lost > 0 {
