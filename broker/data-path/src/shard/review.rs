@@ -391,7 +391,7 @@ impl Withdrawal<'_> {
         let Self { shard: Shard { node, .. }, id, version, lineage, session, .. } = *self;
         let mut checked = session.first_seq;
         // The subscriptions stay until their messages are gone, so that the next review finds them after a failure.
-        let drop_messages = async { self.drop_messages(checked, abandoned).await.map(|next| checked = next) };
+        let drop_messages = Box::pin(async { self.drop_messages(checked, abandoned).await.map(|next| checked = next) });
         let routes = SessionRoutes { node, id, version, lineage };
         routes.withdraw_after(&self.denied, drop_messages).await.map_err(|error| error.cause)?;
         // A restore or a late insert may have added messages for them meanwhile.
