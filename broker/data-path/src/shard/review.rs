@@ -244,7 +244,8 @@ impl Shard {
         }
     }
 
-    /// Removes a subscription, and returns whether the client still had it.
+    /// Removes a subscription, and returns whether the client still had it. If the session may have queued messages,
+    /// the subscription stays until [`Self::review_stored`] removes it together with them.
     async fn withdraw(self: &Rc<Self>, me: SessionRef, filter: SubscriptionFilter) -> bool {
         let (answer, removed) = oneshot::channel();
         {
@@ -252,6 +253,12 @@ impl Shard {
             let (mut conn, text) = (conn.borrow_mut(), filter.to_text());
             if !conn.session.is_connected() || !conn.subscriptions.filters.contains(&*text) {
                 return false;
+            }
+            let is_empty = |id: &ClientKey| {
+                self.node.inbox.view(id, 0, 0).ok().flatten().is_some_and(|view| view.summary.messages == 0)
+            };
+            if conn.session.has_inbox() && conn.inbox().is_some_and(|(id, _)| !is_empty(&id)) {
+                return true;
             }
             if let Some(client) = conn.identity.claimed() {
                 self.count_withdrawn(&client, &text);
@@ -918,6 +925,20 @@ mod tests {
             publish_all(&cluster, &["secret", "open"]).await;
             assert_eq!(cluster.connect(0, persistent(Version::V5, "device")).await.payload().await, "open");
         }
+    }
+
+    #[tokio::test]
+    async fn a_connected_client_loses_the_backlog_of_a_subscription_that_the_service_now_denies() {
+        let (cluster, policy) = start().await;
+        let mut device = cluster.connect(0, persistent(Version::V5, "device")).await;
+        device.subscribe_all(["secret", "open"], QoS::AtLeastOnce).await;
+        publish_all(&cluster, &["secret"]).await;
+        device.unacknowledged().await;
+        policy.denies.store(true, Ordering::Relaxed);
+        device.closed().await;
+        publish_all(&cluster, &["open"]).await;
+        resume_denied(&cluster).await;
+        assert_eq!(cluster.connect(0, persistent(Version::V5, "device")).await.payload().await, "open");
     }
 
     #[tokio::test]
