@@ -4,7 +4,7 @@
 //! passes them on in the same way, so another member gets each of them once, whatever fails in between.
 //!
 //! A queue of returned messages is reported to the broker only when the client's earlier queues are gone, which keeps
-//! the messages in order. Until then it can grow. Afterwards it can't, because the broker deletes it when it is done.
+//! the messages in order. Once it may be reported, it must not grow, because the broker deletes it when it is done.
 
 use super::{EndedInbox, State, Timer};
 use crate::command::client_tag;
@@ -25,8 +25,13 @@ impl State {
         body: &EntryBody,
         space: &mut dyn KvSpace,
     ) {
-        let newest = self.queues_left_by(id).next_back().filter(|number| self.is_waiting(*number));
-        let growing = newest.and_then(|number| Some((number, self.left(number)?.returned.filter(|it| it.by == by)?)));
+        // A queue behind an earlier returned one has never been reported. That is not so behind the queue of a session,
+        // which can end later.
+        let growing = {
+            let returned = |number| Some((number, self.left(number)?.returned?));
+            let mut queues = self.queues_left_by(id).rev().filter_map(returned);
+            queues.next().filter(|(_, newest)| newest.by == by && queues.next().is_some())
+        };
         let (number, last) = match growing {
             Some((number, Returned { last, .. })) => (number, last + 1),
             None => {

@@ -303,6 +303,26 @@ async fn a_job_for_a_member_that_was_withdrawn_long_ago_is_returned() {
 }
 
 #[tokio::test]
+async fn a_returned_queue_that_may_have_been_reported_does_not_grow() {
+    let cluster = Cluster::new();
+    let mut sessions = cluster.sessions(&[1], None).await;
+    sessions[0].0.groups = crate::testing::groups(1);
+    let (store, (member, version)) = (&cluster.stores[1], &sessions[0]);
+    let send = async || store.insert(insert(b"job", receivers(&sessions))).await.unwrap();
+    send().await;
+    let filters = vec![base_types::SubscriptionFilter::parse(&"$share/0/t".into()).unwrap()];
+    store.withdraw(&inbox(member.client.as_str()), *version, filters).await.unwrap();
+    send().await;
+    // The queue of the session now precedes the returned one.
+    store.attach(Attach { clean_start: true, node: run(1), ..attach(member.client.as_str(), 0) }).await.unwrap();
+    for _ in 0..3 {
+        send().await;
+    }
+    assert_eq!((cluster.count_keys(KeyKind::Ended), cluster.count_keys(KeyKind::Entry)), (3, 5));
+    cluster.check();
+}
+
+#[tokio::test]
 async fn a_qos_2_message_whose_members_are_stored_does_not_fail_as_if_nothing_had_changed() {
     let cluster = Cluster::new();
     let name = name_in(0, 0);
