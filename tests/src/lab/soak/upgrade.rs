@@ -55,7 +55,10 @@ pub(super) fn play(site: &mut Site<'_>, old: &Path, new: &Path) -> io::Result<()
             revoke_beside_evicted_node(site, &mut number, nodes[0], nodes[1])?;
         }
         if is_last {
-            require_commit_at_old_node(site, node)?;
+            // The end of that option has upgraded all nodes.
+            if !(plays_midway(site) && site.setup.is("midway", "evicted-majority")) {
+                require_commit_at_old_node(site, node)?;
+            }
             // An upgraded node commits revocations only while all nodes run.
             change_access(site, &mut number)?;
             access::check(site)?;
@@ -90,14 +93,15 @@ pub(super) fn play(site: &mut Site<'_>, old: &Path, new: &Path) -> io::Result<()
     if link == "old-node" { left_out::join_old_node(site, old, new) } else { Ok(()) }
 }
 
+fn plays_midway(site: &Site<'_>) -> bool {
+    // A declared stream may give the spare node data, or raise an alarm.
+    !site.setup.is("midway", "nothing") && site.setup.is("balancers", "default") && site.setup.is("stream", "created")
+}
+
 /// Plays the option `midway` while only one node is upgraded. A node that has switched to the new log format by itself
 /// must not bring it into the cluster, because the older release skips such entries (P9).
 fn play_midway(site: &mut Site<'_>, upgraded: usize, last: usize, programs: [&Path; 2]) -> io::Result<()> {
-    // A declared stream may give the spare node data, or raise an alarm.
-    if site.setup.is("midway", "nothing")
-        || !site.setup.is("balancers", "default")
-        || !site.setup.is("stream", "created")
-    {
+    if !plays_midway(site) {
         return Ok(());
     }
     let format = written_format(site, last)?;
