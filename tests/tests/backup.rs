@@ -891,6 +891,39 @@ fn a_restored_member_passes_its_messages_to_the_shared_subscriptions_that_chose_
     Ok(())
 }
 
+#[test]
+fn the_jobs_of_a_member_that_ends_during_a_partial_restore_go_to_a_member_that_is_restored_later() -> io::Result<()> {
+    let (old, new) = (Node::start_default()?, Node::start_default()?);
+    let join = |client_id| {
+        let mut member = persistent(old.mqtt(), client_id)?;
+        member.subscribe("$share/g/jobs", 1)?;
+        member.disconnect()
+    };
+    join("first")?;
+    let (mut publisher, jobs) = (guest(old.mqtt())?, 10..70);
+    for job in jobs.clone() {
+        publisher.publish("jobs", &job.to_string().repeat(50_000), 1, false)?;
+    }
+    join("second")?;
+    run(&old, &["backup", "create", "backup"])?;
+    let backup = fs::read(old.scratch().join("backup"))?;
+    let (early, late) = backup.split_at(backup.len() / 2);
+
+    let mut restore = new.command(&["restore", "-", "--only", "sessions"])?.stdin(Stdio::piped()).spawn()?;
+    let mut input = restore.stdin.take().ok_or(io::ErrorKind::BrokenPipe)?;
+    input.write_all(early)?;
+    wait_until("the first member has a route", LIMIT, || Ok(new.metric("hermod_routes")? == 1.0))?;
+    Client::connect(new.mqtt(), &Connect::clean(Level::V5, "first"))?.disconnect()?;
+    wait_until("the route is removed", LIMIT, || Ok(new.metric("hermod_routes")? == 0.0))?;
+    input.write_all(late)?;
+    drop(input);
+    assert!(restore.wait()?.success());
+
+    let received = persistent(new.mqtt(), "second")?.messages(jobs.len())?;
+    assert!(received.iter().map(|(_, payload)| &payload[..2]).eq(jobs.map(|job| job.to_string())));
+    Ok(())
+}
+
 /// Restores the default tenant through the HTTP API. The bridge gets its chance to start before the sessions arrive.
 fn restore_bridge_first(node: &Node, file: &str) -> io::Result<()> {
     let (mut reader, mut bridges, mut others) = (Reader::new(fs::File::open(file)?), Vec::new(), Vec::new());

@@ -18,7 +18,7 @@ pub mod usage;
 
 use arc_swap::{ArcSwap, Guard};
 use backlog::{Backlog, COMMITS_MIN, DELIVERIES_MIN};
-use base_types::TenantId;
+use base_types::{TenantId, WallMs};
 use groups::Groups;
 use mqtt_session::Settings;
 use parking_lot::RwLock;
@@ -92,6 +92,8 @@ pub struct Tenants {
     generations: ArcSwap<HashMap<TenantId, u32>>,
     /// Tenants whose deletion record can't be read. Their data may be that of an earlier tenant with the same name.
     pub damaged_deletions: ArcSwap<HashSet<TenantId>>,
+    /// Tenants with a partial restore in progress, and the times at which the restores count as abandoned.
+    pub restores: ArcSwap<HashMap<TenantId, WallMs>>,
     shards: usize,
 }
 
@@ -111,6 +113,7 @@ impl Tenants {
             deleted,
             generations: ArcSwap::default(),
             damaged_deletions,
+            restores: ArcSwap::default(),
             shards,
         }
     }

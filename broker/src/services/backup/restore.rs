@@ -23,7 +23,7 @@ use management::model::{Restore, RestoreEnd, Restored, ToRestore};
 use management::words::{count, list, shell};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::iter::successors;
 use std::sync::Arc;
 use std::time::Duration;
@@ -124,8 +124,15 @@ pub(crate) fn waiting_bridges(notes: &SharedSettings, now: WallMs) -> BTreeSet<S
     Progress::all(notes).into_iter().filter(|it| !it.is_abandoned(now)).flat_map(|it| it.bridges).collect()
 }
 
+/// Returns the tenants with a partial restore, and the times at which the restores count as abandoned.
+fn partial_restores(notes: &SharedSettings) -> HashMap<TenantId, WallMs> {
+    let until = |it: &Progress| WallMs(it.active_millis).plus_secs(SILENCE_MAX.as_secs());
+    let partial = Progress::all(notes).into_iter().filter(|it| !it.is_whole());
+    partial.filter_map(|it| Some((TenantId::new(it.tenant()).ok()?, until(&it)))).collect()
+}
+
 /// Refuses clients on this node while a whole backup is restored, until `stop`. With `awaits`, also refuses them
-/// before.
+/// before. Also tells the data path about partial restores.
 pub(crate) async fn keep_clients_away(
     node: Arc<Node>,
     notes: Arc<SharedSettings>,
@@ -135,6 +142,7 @@ pub(crate) async fn keep_clients_away(
     let mut changes = notes.entries();
     loop {
         changes.mark_unchanged();
+        node.tenants.restores.store(Arc::new(partial_restores(&notes)));
         let progress = Progress::read(&notes).filter(Progress::is_whole);
         let since = progress.as_ref().map(|it| node.clock.wall().since(WallMs(it.active_millis)));
         let left = since.and_then(|since| SILENCE_MAX.checked_sub(Duration::from_millis(since)));

@@ -60,6 +60,14 @@ impl Filters {
     }
 }
 
+/// Treatment of an ended session's messages that no other member takes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Untaken {
+    Drop,
+    /// Keeps them and the rest of the queue, because a restore may still add members.
+    Wait,
+}
+
 /// Persistent session that gives queued messages to other members of its shared subscriptions.
 #[derive(Debug)]
 pub(crate) struct Member {
@@ -141,7 +149,7 @@ impl Member {
 
     /// Passes on the queue of an ended session, or of returned messages. Call it after the subscription routes of the
     /// session are removed. It may be called again after an error, because the store gives each message away only once.
-    pub(crate) async fn pass_on_left(mut self, node: &Arc<Node>) -> Result<(), InboxError> {
+    pub(crate) async fn pass_on_left(mut self, node: &Arc<Node>, untaken: Untaken) -> Result<(), InboxError> {
         let (mut from, mut lost, mut result) = (0, 0, Ok(()));
         // Shared subscriptions whose later messages must not overtake a failed one. The others go on.
         let mut stuck: Vec<GroupId> = Vec::new();
@@ -158,6 +166,9 @@ impl Member {
                 stuck.extend((!stuck.contains(&id)).then_some(id));
             }
             lost += settled.lost + remaining.iter().sum::<u64>();
+            if lost > 0 && untaken == Untaken::Wait {
+                return Err(InboxError::Unavailable { cause: "its tenant is being restored".to_owned() });
+            }
             result = result.and(settled.result);
             // Without members, nothing above waits, and a long queue would keep this thread from Raft's tasks.
             tokio::task::yield_now().await;
