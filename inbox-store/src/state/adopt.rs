@@ -107,10 +107,7 @@ impl State {
         options: AdoptOptions,
         space: &mut dyn KvSpace,
     ) -> Result<Bytes, KvError> {
-        let attach = match part {
-            Part::Will { attach, .. } => *attach,
-            Part::Inbox(_) | Part::Subscriptions(_) | Part::Entries(_) | Part::ArchivedEntries(_) => 0,
-        };
+        let attach = if let Part::Will { attach, .. } = part { *attach } else { 0 };
         let key = adopted::key(lineage, incarnation, attach);
         let known = read_adopted(&key, space)?;
         let size = |stats: &InboxStats| (stats.inboxes, stats.subscriptions.all, stats.queued_messages);
@@ -168,7 +165,12 @@ impl State {
                 self.adopt_subscriptions(cx, adopted.target, subscriptions, options, space)?;
                 adopted
             }
-            (Part::Entries(entries), Some(adopted)) => {
+            (Part::SharedEntries(id, entries), Some(adopted))
+                if adopted.target != 0 && !self.inboxes.contains_key(&adopted.target) =>
+            {
+                self.return_entries(cx, id, adopted, entries, space)
+            }
+            (Part::Entries(entries) | Part::SharedEntries(_, entries), Some(adopted)) => {
                 let adopted = self.adopt_entries(cx, adopted, entries, false, options, space)?;
                 note_restored(adopted, incarnation, space)?;
                 adopted
@@ -413,10 +415,7 @@ impl State {
             let Some(inbox) = self.inboxes.get_mut(&target).filter(|_| surplus.is_none_or(|it| it.above.is_some()))
             else {
                 if target != 0 && !is_returned {
-                    self.ledger.count(|stats| {
-                        stats.stored += 1;
-                        stats.discarded += 1;
-                    });
+                    self.count_discarded();
                 }
                 continue;
             };
@@ -450,6 +449,37 @@ impl State {
             }
         }
         Ok(adopted)
+    }
+
+    /// Returns imported messages to their shared subscriptions, because their session has ended during the import.
+    fn return_entries(
+        &mut self,
+        cx: &ApplyCx,
+        id: &ClientKey,
+        mut adopted: Adopted,
+        entries: &[(u64, EntryHead, Bytes)],
+        space: &mut dyn KvSpace,
+    ) -> Adopted {
+        let id = Arc::new(ClientKey { tenant: id.tenant.detached(), client: id.client.detached() });
+        for (seq, head, message) in entries {
+            if *seq < adopted.next_seq {
+                continue;
+            }
+            if head.groups.is_empty() {
+                self.count_discarded();
+            } else {
+                self.keep_returned(cx, (&id, adopted.target), head.clone(), &EntryBody::Inline(message.clone()), space);
+            }
+            adopted.next_seq = seq + 1;
+        }
+        adopted
+    }
+
+    fn count_discarded(&mut self) {
+        self.ledger.count(|stats| {
+            stats.stored += 1;
+            stats.discarded += 1;
+        });
     }
 
     /// Returns when a will with this delay is due. Times are truncated to milliseconds, so a delay gets 1 ms more, and

@@ -30,6 +30,9 @@ pub(crate) enum Part {
     Subscriptions(Vec<(SubscriptionFilter, SubscriptionOptions)>),
     /// Queued messages in order, each with its number.
     Entries(Vec<(u64, EntryHead, Bytes)>),
+    /// Like [`Self::Entries`], for messages of shared subscriptions. They can be returned under the name of the client
+    /// if its session has ended. Requires [`RESUMABLE_FORMAT`].
+    SharedEntries(ClientKey, Vec<(u64, EntryHead, Bytes)>),
     /// Like [`Self::Entries`], but only a message with the same number and content counts as a repetition: an archive
     /// includes log entries that were never committed. Requires [`RESUMABLE_FORMAT`].
     ArchivedEntries(Vec<(u64, EntryHead, Bytes)>),
@@ -92,6 +95,7 @@ const RESUMABLE_INBOX: u8 = 6;
 const PAUSED_INBOX: u8 = 7;
 const OUTDATED_WILL: u8 = 8;
 const ARCHIVED_ENTRIES: u8 = 9;
+const SHARED_ENTRIES: u8 = 10;
 
 // So are these, which precede the will of a session.
 const NO_WILL: u8 = 0;
@@ -101,8 +105,8 @@ const POSTPONED: u8 = 3;
 
 /// First format version of the Raft log with [`RESTORED_INBOX`].
 pub(crate) const RESTORED_FORMAT: u32 = 4;
-/// First format version of the Raft log with [`RESUMABLE_INBOX`], [`PAUSED_INBOX`], [`OUTDATED_WILL`] and
-/// [`ARCHIVED_ENTRIES`].
+/// First format version of the Raft log with [`RESUMABLE_INBOX`], [`PAUSED_INBOX`], [`OUTDATED_WILL`],
+/// [`ARCHIVED_ENTRIES`] and [`SHARED_ENTRIES`].
 pub(crate) const RESUMABLE_FORMAT: u32 = 5;
 
 fn put_will(out: &mut impl BufMut, record: &WillRecord) {
@@ -121,6 +125,16 @@ fn read_will(inbox: Inbox, r: &mut Reader) -> Result<Box<Inbox>, WireError> {
         other => return Err(WireError::Invalid { what: "the handling of an imported will", value: other.into() }),
     };
     Ok(Box::new(Inbox { will: Some(will::decode(r.prefixed()?)?), will_handling, ..inbox }))
+}
+
+fn put_entries(out: &mut impl BufMut, entries: &[(u64, EntryHead, Bytes)]) {
+    put_varint(out, entries.len() as u64);
+    for (seq, head, message) in entries {
+        put_varint(out, *seq);
+        let mut value = Vec::with_capacity(32 + message.len());
+        entry::encode(head, &EntryBody::Inline(message.clone()), &mut value);
+        put_prefixed(out, &value);
+    }
 }
 
 fn read_entry(r: &mut Reader) -> Result<(u64, EntryHead, Bytes), WireError> {
@@ -190,13 +204,12 @@ impl Part {
             }
             Self::Entries(entries) | Self::ArchivedEntries(entries) => {
                 out.put_u8(if matches!(self, Self::Entries(_)) { ENTRIES } else { ARCHIVED_ENTRIES });
-                put_varint(out, entries.len() as u64);
-                for (seq, head, message) in entries {
-                    put_varint(out, *seq);
-                    let mut value = Vec::with_capacity(32 + message.len());
-                    entry::encode(head, &EntryBody::Inline(message.clone()), &mut value);
-                    put_prefixed(out, &value);
-                }
+                put_entries(out, entries);
+            }
+            Self::SharedEntries(id, entries) => {
+                out.put_u8(SHARED_ENTRIES);
+                put_prefixed(out, &inbox::key(id));
+                put_entries(out, entries);
             }
             Self::Will { attach, will, handling } => {
                 out.put_u8(if *handling == WillHandling::Discard { OUTDATED_WILL } else { WILL });
@@ -235,6 +248,7 @@ impl Part {
                 Ok((SubscriptionFilter::decode(r)?, SubscriptionOptions::decode(r)?))
             })?),
             ENTRIES => Self::Entries(read_list(r, read_entry)?),
+            SHARED_ENTRIES => Self::SharedEntries(inbox::decode_key(&r.prefixed()?)?, read_list(r, read_entry)?),
             ARCHIVED_ENTRIES => Self::ArchivedEntries(read_list(r, read_entry)?),
             kind @ (WILL | OUTDATED_WILL) => Self::Will {
                 attach: r.varint()?,

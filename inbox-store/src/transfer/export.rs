@@ -134,7 +134,7 @@ fn exported(place: &[u8], number: u64, part: Part) -> Result<Exported, WireError
             ImportedSession { state: Some(state), ..of(from.id) }
         }
         Part::Subscriptions(subscriptions) => ImportedSession { subscriptions, ..of(client()?) },
-        Part::Entries(entries) | Part::ArchivedEntries(entries) => {
+        Part::Entries(entries) | Part::SharedEntries(_, entries) | Part::ArchivedEntries(entries) => {
             let entry = |(seq, head, message): (u64, EntryHead, Bytes)| -> Result<Entry, WireError> {
                 let message = Message { expires_at: head.expires_at, ..Message::decode(message)? };
                 Ok(Entry {

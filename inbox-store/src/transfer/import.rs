@@ -95,7 +95,7 @@ impl SessionRange {
             let covered = if state.has_empty_queue { state.next_seq.saturating_sub(EVERY) } else { 0 };
             let is_resumable = state.is_restored && self.range.may_write(adoption::RESUMABLE_FORMAT);
             Part::Inbox(Box::new(adoption::Inbox {
-                id: inbox,
+                id: inbox.clone(),
                 owner: state.owner,
                 expiry_secs: state.expiry_secs,
                 limits: state.limits,
@@ -112,7 +112,14 @@ impl SessionRange {
             }))
         });
         let subscriptions = subscriptions.chunks(adoption::PART_MAX).map(|part| Part::Subscriptions(part.to_vec()));
-        let parts = state.into_iter().chain(subscriptions).chain(entries(&messages));
+        let may_name = self.range.may_write(adoption::RESUMABLE_FORMAT);
+        let entries = entries(&messages).into_iter().map(|part| match part {
+            Part::Entries(entries) if may_name && entries.iter().any(|(_, head, _)| !head.groups.is_empty()) => {
+                Part::SharedEntries(inbox.clone(), entries)
+            }
+            part => part,
+        });
+        let parts = state.into_iter().chain(subscriptions).chain(entries);
         self.adopt(parts.filter_map(|part| self.adopt_command((source, number), &part)).collect()).await
     }
 

@@ -184,7 +184,7 @@ async fn a_subscription_that_ends_during_an_import_gets_no_later_message() {
 }
 
 #[tokio::test]
-async fn jobs_that_a_session_cannot_take_during_its_import_are_returned_or_counted() {
+async fn jobs_that_a_session_cannot_take_during_its_import_are_returned() {
     for ends in [false, true] {
         let (node, mut session) = (Node::new(), session());
         session.messages.iter_mut().for_each(|entry| entry.groups = crate::testing::groups(1));
@@ -199,8 +199,9 @@ async fn jobs_that_a_session_cannot_take_during_its_import_are_returned_or_count
         let queue = node.store.fetch(&inbox("c"), version, 1, 100, 1 << 20).await.unwrap();
         assert!(queue.iter().all(|it| it.qos == QoS::AtMostOnce && it.subscription_identifiers.is_empty()));
         let stats = node.store.stats();
-        assert_eq!((queue.len(), stats.discarded), if ends { (0, 4) } else { (4, 0) });
-        assert!(ends || stats.ended == 2, "the first job is being passed on, and the others wait in one queue");
+        assert_eq!((queue.len(), stats.discarded), (if ends { 0 } else { 4 }, 0));
+        let queues = stats.ended - u64::from(ends);
+        assert_eq!(queues, 2, "the first job is being passed on, and the others wait in one queue");
     }
 }
 
