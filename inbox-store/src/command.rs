@@ -206,12 +206,10 @@ pub(crate) enum Command {
         from: u64,
         max: u64,
     },
-    /// Lets up to `max` paused sessions expire again, from the session number `from` on. The time since `paused_at`
-    /// does not count.
+    /// Lets up to `max` paused sessions expire again, from the session number `from` on.
     ResumeExpiry {
-        /// `None` for all tenants.
+        /// Tenant of a partial restore, or `None` for a full one.
         tenant: Option<TenantId>,
-        paused_at: WallMs,
         from: u64,
         max: u64,
     },
@@ -542,9 +540,9 @@ pub(crate) fn defer_wills(secs: u32, from: u64, max: u64) -> Bytes {
     out.into()
 }
 
-pub(crate) fn resume_expiry(paused_at: WallMs, tenant: Option<&TenantId>, from: u64, max: u64) -> Bytes {
+pub(crate) fn resume_expiry(tenant: Option<&TenantId>, from: u64, max: u64) -> Bytes {
     let mut out = begin(RESUME_EXPIRY, 24);
-    [paused_at.0, from, max].into_iter().for_each(|number| put_varint(&mut out, number));
+    [from, max].into_iter().for_each(|number| put_varint(&mut out, number));
     tenant.into_iter().for_each(|tenant| put_prefixed(&mut out, tenant.as_str().as_bytes()));
     out.into()
 }
@@ -710,7 +708,6 @@ impl Command {
                 max: r.varint()?,
             },
             RESUME_EXPIRY => Self::ResumeExpiry {
-                paused_at: WallMs(r.varint()?),
                 from: r.varint()?,
                 max: r.varint()?,
                 tenant: (!r.is_empty()).then(|| tenant_id(r.prefixed()?)).transpose()?,

@@ -53,6 +53,7 @@ mod will_only;
 #[cfg(test)]
 mod testing;
 
+pub use crate::schema::inbox::Pause;
 pub use crate::transfer::adoption::WillHandling;
 pub use crate::transfer::archive::{ArchivePass, ArchivedMove, ArchivedPart, archived_parts};
 pub use crate::transfer::calls::RangeChoice;

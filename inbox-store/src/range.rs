@@ -406,16 +406,16 @@ impl SessionRange {
         self.in_steps(|from| command::resume(current, secs, from, RESUMED_AT_ONCE)).await
     }
 
-    pub(crate) async fn end_restore(&self, backup: WallMs, will_secs: u32) -> Result<(), InboxError> {
+    pub(crate) async fn end_restore(&self, will_secs: u32) -> Result<(), InboxError> {
         if self.range.may_write(command::RESTORE_END_FORMAT) {
             self.in_steps(|from| command::defer_wills(will_secs, from, RESUMED_AT_ONCE)).await?;
         }
-        self.resume_expiry(None, backup).await
+        self.resume_expiry(None).await
     }
 
-    pub(crate) async fn resume_expiry(&self, tenant: Option<&TenantId>, backup: WallMs) -> Result<(), InboxError> {
+    pub(crate) async fn resume_expiry(&self, tenant: Option<&TenantId>) -> Result<(), InboxError> {
         if self.range.may_write(command::RESTORE_END_FORMAT) {
-            self.in_steps(|from| command::resume_expiry(backup, tenant, from, RESUMED_AT_ONCE)).await?;
+            self.in_steps(|from| command::resume_expiry(tenant, from, RESUMED_AT_ONCE)).await?;
         }
         Ok(())
     }

@@ -541,15 +541,15 @@ impl InboxStore {
         sum(join_all(self.ranges().all().iter().map(|range| range.resume(current, inbox_api::DEFERRED_SECS))).await)
     }
 
-    /// Gives clients time to return after a full restore. Each paused session gets the time that it had left at the
-    /// moment of the `backup`. Waiting wills are deferred until at least `will_secs` from now, and clients that connect
+    /// Gives clients time to return after a full restore. Each session that it has paused gets the time that it had
+    /// left. Waiting wills are deferred until at least `will_secs` from now, and clients that connect
     /// in this time cancel them. Does nothing before log format 5.
     ///
     /// # Errors
     /// When a Raft group refuses the change or does not answer.
-    pub async fn end_restore(&self, backup: WallMs, will_secs: u32) -> Result<(), InboxError> {
+    pub async fn end_restore(&self, will_secs: u32) -> Result<(), InboxError> {
         let end = |()| {
-            let ended = join_all(self.ranges().all().iter().map(|range| range.end_restore(backup, will_secs)));
+            let ended = join_all(self.ranges().all().iter().map(|range| range.end_restore(will_secs)));
             async { ended.await.into_iter().collect::<Result<(), InboxError>>() }
         };
         self.dispatch((), end).await
@@ -559,9 +559,9 @@ impl InboxStore {
     ///
     /// # Errors
     /// When a Raft group refuses the change or does not answer.
-    pub async fn end_partial_restore(&self, tenant: &TenantId, backup: WallMs) -> Result<(), InboxError> {
+    pub async fn end_partial_restore(&self, tenant: &TenantId) -> Result<(), InboxError> {
         let end = |()| {
-            let ended = join_all(self.ranges().all().iter().map(|range| range.resume_expiry(Some(tenant), backup)));
+            let ended = join_all(self.ranges().all().iter().map(|range| range.resume_expiry(Some(tenant))));
             async { ended.await.into_iter().collect::<Result<(), InboxError>>() }
         };
         self.dispatch((), end).await

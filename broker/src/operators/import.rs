@@ -213,7 +213,7 @@ impl Nodes {
         Ok(ImportedState {
             is_restored: false,
             has_empty_queue: false,
-            is_paused: false,
+            pause: None,
             will_handling: WillHandling::Schedule,
             owner,
             expiry_secs,

@@ -46,8 +46,7 @@ pub(crate) struct InboxRecord {
     pub(crate) hands_on: bool,
     /// Whether the queue has ever had an entry with [`inbox_api::Groups`]. Such an entry may outlast its subscription.
     pub(crate) was_chosen: bool,
-    /// See [`crate::ImportedState::is_paused`].
-    pub(crate) is_paused: bool,
+    pub(crate) pause: Option<Pause>,
     pub(crate) rollback: Option<Box<Rollback>>,
     /// Time of the last [`InboxStore::withdraw`](crate::InboxStore::withdraw).
     pub(crate) withdrawn_at: Option<WallMs>,
@@ -67,6 +66,27 @@ pub(crate) struct Rollback {
     pub(crate) unanswered: u8,
 }
 
+/// Keeps a restored session from expiring until its restore ends. Requires log format 5.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Pause {
+    /// Time from which the session does not age.
+    pub since: WallMs,
+    /// Whether [`crate::InboxStore::end_partial_restore`] ends the pause, instead of
+    /// [`crate::InboxStore::end_restore`]. Both kinds of restore can run at once.
+    pub is_partial: bool,
+}
+
+impl Pause {
+    pub(crate) fn encode_to(self, out: &mut impl BufMut) {
+        put_varint(out, self.since.0);
+        out.put_u8(self.is_partial.into());
+    }
+
+    pub(crate) fn decode(r: &mut Reader) -> Result<Self, WireError> {
+        Ok(Self { since: WallMs(r.varint()?), is_partial: r.u8()? != 0 })
+    }
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Holder {
     Attached(NodeRun),
@@ -77,7 +97,7 @@ impl InboxRecord {
     /// Returns when the session expires, unless its client connects before.
     pub(crate) fn expires_at(&self) -> Option<WallMs> {
         match self.holder {
-            Holder::DetachedAt(at) if self.expiry_secs != u32::MAX && !self.is_paused => {
+            Holder::DetachedAt(at) if self.expiry_secs != u32::MAX && self.pause.is_none() => {
                 Some(at.plus_secs(u64::from(self.expiry_secs)))
             }
             _ => None,
@@ -187,7 +207,7 @@ pub(crate) fn encode(record: &InboxRecord) -> Vec<u8> {
     let rollback = if record.rollback.is_some() { ROLLBACK } else { 0 };
     let was_chosen = if record.was_chosen { WAS_CHOSEN } else { 0 };
     let will = if record.will_delay.is_some() { WILL } else { 0 };
-    let paused = if record.is_paused { PAUSED } else { 0 };
+    let paused = if record.pause.is_some() { PAUSED } else { 0 };
     let withdrawn = if record.withdrawn_at.is_some() { WITHDRAWN } else { 0 };
     out.put_u8(attached | will | since | hands_on | rollback | was_chosen | paused | withdrawn);
     match record.holder {
@@ -211,6 +231,9 @@ pub(crate) fn encode(record: &InboxRecord) -> Vec<u8> {
     }
     if let Some(at) = record.withdrawn_at {
         put_varint(&mut out, at.0);
+    }
+    if let Some(pause) = record.pause {
+        pause.encode_to(&mut out);
     }
     out
 }
@@ -244,6 +267,7 @@ pub(crate) fn decode(value: Bytes) -> Result<InboxRecord, WireError> {
         })),
     };
     let withdrawn_at = if flags & WITHDRAWN == 0 { None } else { Some(WallMs(r.varint()?)) };
+    let pause = if flags & PAUSED == 0 { None } else { Some(Pause::decode(&mut r)?) };
     r.finish()?;
     let hands_on = flags & HANDS_ON != 0;
     Ok(InboxRecord {
@@ -258,7 +282,7 @@ pub(crate) fn decode(value: Bytes) -> Result<InboxRecord, WireError> {
         since,
         hands_on,
         was_chosen: flags & WAS_CHOSEN != 0,
-        is_paused: flags & PAUSED != 0,
+        pause,
         rollback,
         withdrawn_at,
     })
@@ -283,7 +307,8 @@ mod tests {
             ]),
             (attached, node, run, at) in any::<(bool, u64, u64, u64)>(),
             expiry_secs in any::<u32>(),
-            (will_delay, since, hands_on, was_chosen, is_paused) in any::<(Option<u32>, u64, bool, bool, bool)>(),
+            (will_delay, since, hands_on, was_chosen) in any::<(Option<u32>, u64, bool, bool)>(),
+            pause in any::<Option<(u64, bool)>>(),
             rollback in any::<Option<(u64, u64, u64, u64, u8)>>(),
             withdrawn_at in any::<Option<u64>>(),
         ) -> InboxRecord {
@@ -303,7 +328,7 @@ mod tests {
                 since,
                 hands_on,
                 was_chosen,
-                is_paused,
+                pause: pause.map(|(since, is_partial)| Pause { since: WallMs(since), is_partial }),
                 rollback: rollback.map(|(recovered_at, start, end, forgotten_upto, unanswered)| {
                     Box::new(Rollback { recovered_at, unfreed: start..end, forgotten_upto, unanswered })
                 }),

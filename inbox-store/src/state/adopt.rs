@@ -228,7 +228,7 @@ impl State {
             since: if from.is_restored { super::attach::RESTORED } else { 0 },
             hands_on: options.hands_on,
             was_chosen: false,
-            is_paused: from.is_paused,
+            pause: from.pause,
             rollback: None,
             withdrawn_at: None,
         };

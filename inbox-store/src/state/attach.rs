@@ -107,7 +107,7 @@ impl State {
             since: attach.since,
             hands_on,
             was_chosen: before.is_some_and(|before| before.was_chosen),
-            is_paused: false,
+            pause: None,
             rollback: before.and_then(|before| before.rollback.clone()),
             withdrawn_at: before.and_then(|before| before.withdrawn_at),
         };

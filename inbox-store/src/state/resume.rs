@@ -4,7 +4,7 @@
 use super::{State, Timer};
 use crate::corrupt;
 use crate::reply;
-use crate::schema::inbox::Holder;
+use crate::schema::inbox::{Holder, Pause};
 use crate::schema::will;
 use base_kv_api::{ApplyCx, KvError, KvSpace};
 use base_types::{NodeRun, TenantId, WallMs};
@@ -51,24 +51,25 @@ impl State {
         Ok(reply::detached_runs(count, last.checked_add(1)))
     }
 
-    /// Lets up to `max` paused sessions of a tenant, or of all tenants, expire again, each after the time that it had
-    /// left at `paused_at`. Begins with the session number `from`.
+    /// Lets up to `max` sessions expire again that the partial restore of a tenant has paused, or a full restore. Each
+    /// gets the time that it had left. Begins with the session number `from`.
     pub(super) fn resume_expiry(
         &mut self,
         cx: &ApplyCx,
         tenant: Option<&TenantId>,
-        paused_at: WallMs,
         (from, max): (u64, u64),
         space: &mut dyn KvSpace,
     ) -> Bytes {
-        let paused = self.inboxes.range_mut(from..).filter(|(_, inbox)| inbox.record.is_paused);
-        let paused = paused.filter(|(_, inbox)| tenant.is_none_or(|tenant| inbox.id.tenant == *tenant));
+        let paused = self.inboxes.range_mut(from..).filter(|(_, inbox)| match (inbox.record.pause, tenant) {
+            (Some(Pause { is_partial: true, .. }), Some(tenant)) => inbox.id.tenant == *tenant,
+            (Some(Pause { is_partial: false, .. }), None) => true,
+            _ => false,
+        });
         let mut resumed = Vec::new();
         for (&incarnation, inbox) in paused.take(usize::try_from(max).unwrap_or(usize::MAX)) {
-            if let Holder::DetachedAt(at) = &mut inbox.record.holder {
-                *at = WallMs(cx.stamped.0.saturating_sub(paused_at.since(*at)));
+            if let (Some(pause), Holder::DetachedAt(at)) = (inbox.record.pause.take(), &mut inbox.record.holder) {
+                *at = WallMs(cx.stamped.0.saturating_sub(pause.since.since(*at)));
             }
-            inbox.record.is_paused = false;
             inbox.save_record(space);
             self.journal.record(&inbox.id);
             resumed.push((incarnation, inbox.record.expires_at()));

@@ -32,7 +32,7 @@ async fn import(node: &Node, is_restored: bool) {
     let state = ImportedState {
         is_restored,
         has_empty_queue: true,
-        is_paused: false,
+        pause: None,
         will_handling: crate::WillHandling::Schedule,
         owner: "ann".into(),
         expiry_secs: 100,

@@ -772,7 +772,7 @@ async fn an_imported_session_gets_the_number_of_its_range() {
     let state = ImportedState {
         is_restored: false,
         has_empty_queue: false,
-        is_paused: false,
+        pause: None,
         will_handling: crate::WillHandling::Schedule,
         owner: "ann".into(),
         expiry_secs: 100,

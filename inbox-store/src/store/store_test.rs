@@ -667,7 +667,7 @@ async fn a_client_cancels_an_overdue_will_that_was_deferred_and_others_stay_conn
     node.attach(attach("connected", 100)).await;
     let version = node.attach(with_will(attach("c", 100), 0)).await;
     node.detach("c", version, WillFate::Publish).await;
-    node.store.end_restore(START, 600).await.unwrap();
+    node.store.end_restore(600).await.unwrap();
     let stats = node.store.stats();
     assert_eq!((stats.attached, stats.wills), (1, 1));
     node.pass(Duration::from_secs(599));

@@ -77,8 +77,8 @@ pub(crate) struct Inbox {
     /// For a session from a backup: number below which later restores skip messages, even if this one is interrupted.
     /// `None` before [`RESUMABLE_FORMAT`], where they skip the whole queue.
     pub(crate) covered: Option<u64>,
-    /// See [`crate::ImportedState::is_paused`]. Requires `covered`.
-    pub(crate) is_paused: bool,
+    /// Requires `covered`.
+    pub(crate) pause: Option<inbox::Pause>,
     /// Will of the last connection.
     pub(crate) will: Option<WillRecord>,
     /// Anything but [`WillHandling::Schedule`] requires [`RESUMABLE_FORMAT`].
@@ -168,8 +168,9 @@ impl Part {
         match self {
             Self::Inbox(inbox) => {
                 if let Some(covered) = inbox.covered {
-                    out.put_u8(if inbox.is_paused { PAUSED_INBOX } else { RESUMABLE_INBOX });
+                    out.put_u8(if inbox.pause.is_some() { PAUSED_INBOX } else { RESUMABLE_INBOX });
                     put_varint(out, covered);
+                    inbox.pause.into_iter().for_each(|pause| pause.encode_to(out));
                 } else {
                     out.put_u8(if inbox.is_restored { RESTORED_INBOX } else { INBOX });
                 }
@@ -224,7 +225,7 @@ impl Part {
             kind @ (INBOX | RESTORED_INBOX | RESUMABLE_INBOX | PAUSED_INBOX) => Self::Inbox(read_will(
                 Inbox {
                     covered: if matches!(kind, RESUMABLE_INBOX | PAUSED_INBOX) { Some(r.varint()?) } else { None },
-                    is_paused: kind == PAUSED_INBOX,
+                    pause: (kind == PAUSED_INBOX).then(|| inbox::Pause::decode(r)).transpose()?,
                     id: inbox::decode_key(&r.prefixed()?)?,
                     owner: r.text("user name")?,
                     expiry_secs: read_u32(r, "a session expiry")?,
@@ -486,8 +487,8 @@ fn describe(keys: &dyn KvRead, id: ClientKey, record: &InboxRecord) -> Result<In
         limits: record.limits,
         detached_at: match record.holder {
             Holder::Attached(_) => None,
-            // A paused session has the time of the backup from which it comes, and has not aged since.
-            Holder::DetachedAt(at) => Some(at).filter(|_| !record.is_paused),
+            // A paused session has not aged since its import, however long ago that was.
+            Holder::DetachedAt(at) => Some(at).filter(|_| record.pause.is_none()),
         },
         // Entries may have been queued after the cursor was written, but fewer than `EVERY`.
         next: queue.as_ref().map_or(1, |cursor| cursor.seqs.next()) + EVERY,
@@ -498,7 +499,7 @@ fn describe(keys: &dyn KvRead, id: ClientKey, record: &InboxRecord) -> Result<In
         inbound: Vec::new(),
         is_restored: false,
         covered: None,
-        is_paused: false,
+        pause: None,
         will,
         will_handling: WillHandling::Schedule,
     })

@@ -69,6 +69,7 @@ fn queues_of_sessions(keys: &dyn KvRead, after: &[u8], each: &mut TakeMessages<'
 
 /// Part of the sessions that is exported for a backup. It can be imported again.
 #[derive(Clone, Debug)]
+#[expect(clippy::large_enum_variant, reason = "most parts are sessions, and each is passed on at once")]
 pub enum Exported {
     /// Session of a client, or a part of one. Its `source` is 0.
     Session(ImportedSession),
@@ -127,7 +128,7 @@ fn exported(place: &[u8], number: u64, part: Part) -> Result<Exported, WireError
                 inbound: from.inbound,
                 is_restored: false,
                 has_empty_queue: false,
-                is_paused: false,
+                pause: None,
                 will_handling: crate::WillHandling::Schedule,
                 will: from.will.map(due),
             };

@@ -58,9 +58,8 @@ pub struct ImportedState {
     pub is_restored: bool,
     /// Whether the queue in the backup is known to be empty, so that no later part has messages.
     pub has_empty_queue: bool,
-    /// Whether the restored session does not expire before [`crate::InboxStore::end_restore`] or
-    /// [`crate::InboxStore::end_partial_restore`]. Requires log format 5.
-    pub is_paused: bool,
+    /// Pause in the expiry of a restored session.
+    pub pause: Option<crate::Pause>,
     /// Will of the last connection. It is cancelled if the client connects before the will is due.
     pub will: Option<DueWill>,
     /// Treatment of `will`.
@@ -106,7 +105,7 @@ impl SessionRange {
                 inbound: state.inbound,
                 is_restored: state.is_restored && self.range.may_write(adoption::RESTORED_FORMAT),
                 covered: is_resumable.then_some(covered),
-                is_paused: state.is_paused,
+                pause: state.pause,
                 will,
                 will_handling: state.will_handling,
             }))

@@ -27,7 +27,7 @@ fn session() -> ImportedSession {
         state: Some(ImportedState {
             is_restored: false,
             has_empty_queue: false,
-            is_paused: false,
+            pause: None,
             will_handling: WillHandling::Schedule,
             owner: "ann".into(),
             expiry_secs: 100,
@@ -293,32 +293,51 @@ async fn a_backup_brings_sessions_and_wills_to_another_node() {
     assert_eq!(new.store.stats().wills, 0, "a client that connects in time cancels its will");
 }
 
+/// Returns a restored session that has 60 s left.
+fn paused(is_partial: bool) -> ImportedSession {
+    let pause = Some(crate::Pause { since: START.plus_secs(40), is_partial });
+    let paused = |state| ImportedState { is_restored: true, pause, detached_at: Some(START), ..state };
+    ImportedSession { state: session().state.map(paused), ..session() }
+}
+
 #[tokio::test]
 async fn a_paused_session_is_exported_without_the_age_of_its_backup() {
     let node = Node::new();
-    let paused = |state| ImportedState { is_restored: true, is_paused: true, detached_at: Some(START), ..state };
-    node.store.import(ImportedSession { state: session().state.map(paused), ..session() }).await.unwrap();
+    node.store.import(paused(false)).await.unwrap();
     let Some(Exported::Session(first)) = exported(&node).into_iter().next() else { panic!("no session") };
     assert_eq!(first.state.unwrap().detached_at, None);
 }
 
 #[tokio::test]
 async fn a_restored_session_keeps_its_remaining_time_until_the_restore_ends() {
-    let (node, backup) = (Node::new(), START.plus_secs(40));
+    let node = Node::new();
     for (number, name) in (1..).zip(["in time", "late"]) {
-        let paused = |state| ImportedState { is_restored: true, is_paused: true, detached_at: Some(START), ..state };
-        let session = ImportedSession { inbox: inbox(name), number, state: session().state.map(paused), ..session() };
-        node.store.import(session).await.unwrap();
+        node.store.import(ImportedSession { inbox: inbox(name), number, ..paused(false) }).await.unwrap();
     }
     let node = node.restarted();
-    node.store.end_partial_restore(&base_types::TenantId::new("other").unwrap(), backup).await.unwrap();
+    node.store.end_partial_restore(&inbox("late").tenant).await.unwrap();
     node.pass(Duration::from_secs(1_000));
-    node.store.end_restore(backup, 600).await.unwrap();
+    node.store.end_restore(600).await.unwrap();
     node.pass(Duration::from_secs(59));
     // A repeated call grants no more time.
-    node.store.end_restore(backup, 600).await.unwrap();
+    node.store.end_restore(600).await.unwrap();
     assert!(node.store.attach(attach("in time", 100)).await.unwrap().session_present);
     node.pass(Duration::from_secs(1));
+    eventually(|| (node.store.stats().expired_sessions == 1).then_some(())).await;
+}
+
+#[tokio::test]
+async fn only_the_end_of_its_own_partial_restore_lets_a_session_expire() {
+    let node = Node::new();
+    for (number, name) in (1..).zip(["in time", "late"]) {
+        node.store.import(ImportedSession { inbox: inbox(name), number, ..paused(true) }).await.unwrap();
+    }
+    node.store.end_partial_restore(&base_types::TenantId::new("other").unwrap()).await.unwrap();
+    node.store.end_restore(600).await.unwrap();
+    node.pass(Duration::from_secs(1_000));
+    node.store.end_partial_restore(&inbox("late").tenant).await.unwrap();
+    assert!(node.store.attach(attach("in time", 100)).await.unwrap().session_present);
+    node.pass(Duration::from_secs(60));
     eventually(|| (node.store.stats().expired_sessions == 1).then_some(())).await;
 }
 

@@ -280,7 +280,7 @@ mod tests {
         let state = ImportedState {
             is_restored: true,
             has_empty_queue: true,
-            is_paused: false,
+            pause: None,
             will_handling: inbox_store::WillHandling::Schedule,
             owner: "".into(),
             expiry_secs: 3600,

@@ -71,7 +71,7 @@ pub(super) fn session(part: SessionPart, source: u64) -> ImportedSession {
         inbound: Vec::new(),
         is_restored: true,
         has_empty_queue: false,
-        is_paused: false,
+        pause: None,
         will_handling: WillHandling::Schedule,
         will: state.will.map(|StoredWill { will, due }| DueWill { will, due }),
     });

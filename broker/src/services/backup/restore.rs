@@ -16,7 +16,7 @@ use futures_util::future::{join_all, try_join_all};
 use hermod_data_path::delivery::node::Node;
 use hermod_data_path::delivery::{routes, tie_to_username};
 use inbox_api::InboxError;
-use inbox_store::{Added, DueWill, ImportedSession, WillHandling};
+use inbox_store::{Added, DueWill, ImportedSession, Pause, WillHandling};
 use management::AskError;
 use management::Condition;
 use management::model::{Restore, RestoreEnd, Restored, ToRestore};
@@ -109,7 +109,7 @@ impl Progress {
     /// Lets the sessions that this partial restore has added expire.
     async fn resume_expiry(&self, node: &Node) -> Result<(), InboxError> {
         let Ok(tenant) = TenantId::new(self.tenant()) else { return Ok(()) };
-        node.inbox.end_partial_restore(&tenant, WallMs(self.wanted.at_millis)).await
+        node.inbox.end_partial_restore(&tenant).await
     }
 
     /// Returns whether the restore fills an empty cluster.
@@ -185,9 +185,9 @@ pub(crate) async fn resume_abandoned(node: Arc<Node>, notes: Arc<SharedSettings>
             }
             if node.conditions.has(Condition::RestoreAbandoned)
                 && node.dist.leads()
-                && let Some(Progress { wanted, active_millis, .. }) = Progress::read(&notes)
+                && let Some(Progress { active_millis, .. }) = Progress::read(&notes)
                 && notes.get(ABANDONED).value != active_millis
-                && node.inbox.end_restore(WallMs(wanted.at_millis), RETURN_SECS).await.is_ok()
+                && node.inbox.end_restore(RETURN_SECS).await.is_ok()
                 && let Err(error) = notes.set(ABANDONED, json!(active_millis)).await
             {
                 debug!(%error, "not all nodes know yet that the sessions of the abandoned restore expire");
@@ -394,10 +394,10 @@ impl Backups {
             // connect. Neither does the restore itself, or the other members of its groups would still be missing.
             let backup = WallMs(progress.wanted.at_millis);
             let asleep_for = state.detached_at.map_or(0, |at| backup.since(at));
-            state.is_paused =
+            let may_pause =
                 (is_whole || progress.is_of_tenant) && self.host.log_format().writes() >= metadata_store::LOG_FORMAT;
-            let counted_until = if state.is_paused { backup } else { now };
-            state.detached_at = Some(WallMs(counted_until.0.saturating_sub(asleep_for)));
+            state.pause = may_pause.then_some(Pause { since: now, is_partial: !is_whole });
+            state.detached_at = Some(WallMs(now.0.saturating_sub(asleep_for)));
             // The will of a connection is outdated if its client has a newer one.
             let will = state.will.take().filter(|_| is_whole);
             if will.as_ref().is_some_and(|it| is_known || connected.has(&session.inbox, &it.will.owner)) {
@@ -456,7 +456,7 @@ impl Backups {
         if progress.is_whole() {
             Box::pin(bridges.subscribe_unattended()).await;
             // Clients can return only from now on, however long the restore has taken.
-            let ended = self.node.inbox.end_restore(WallMs(progress.wanted.at_millis), RETURN_SECS).await;
+            let ended = self.node.inbox.end_restore(RETURN_SECS).await;
             ended.map_err(|error| AskError::Failed(error.to_string()))?;
             self.notes.set(RESTORED, json!(progress.wanted.backup)).await.map_err(not_agreed)?;
         } else if progress.is_of_tenant {
