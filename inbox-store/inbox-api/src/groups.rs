@@ -8,8 +8,8 @@ use std::sync::Arc;
 
 /// Hash that identifies a shared subscription among those that match a topic. Its name may be far larger than a
 /// message.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct GroupId(u64);
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct GroupId(pub u64);
 
 impl GroupId {
     /// Returns the FNV-1a hash of the subscription's text. The hash is stored, so it must never change.
@@ -29,6 +29,12 @@ pub struct Groups {
     is_recorded: bool,
 }
 
+impl From<GroupId> for Groups {
+    fn from(id: GroupId) -> Self {
+        Self { ids: Some(Arc::new(vec![id])), is_recorded: true }
+    }
+}
+
 impl Groups {
     /// Record that no shared subscription has chosen the session.
     pub const NONE: Self = Self { ids: None, is_recorded: true };
@@ -36,7 +42,7 @@ impl Groups {
     /// Returns a list of one shared subscription.
     #[must_use]
     pub fn of(shared: &SharedFilter) -> Self {
-        Self { ids: Some(Arc::new(vec![GroupId::of(shared)])), is_recorded: true }
+        GroupId::of(shared).into()
     }
 
     /// Returns whether it is known which shared subscriptions have chosen the session. Release 0.3.0 can't read such a

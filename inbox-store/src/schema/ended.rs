@@ -12,6 +12,7 @@ use super::{KeyKind, below};
 use base_types::ClientKey;
 use base_types::wire::{Reader, WireError, put_prefixed, put_varint};
 use bytes::{BufMut, Bytes};
+use inbox_api::GroupId;
 
 const FORMAT: u8 = 1;
 const FORMAT_LEFT: u8 = 2;
@@ -27,11 +28,20 @@ pub(crate) struct RemainingQueue {
     pub(crate) returned: Option<Returned>,
 }
 
+impl RemainingQueue {
+    /// Returns the shared subscription of a queue of returned messages.
+    pub(crate) fn group(self) -> Option<GroupId> {
+        self.returned.map(|returned| returned.group)
+    }
+}
+
 /// Marks a queue of messages that a member could not take.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Returned {
     /// Number of the member's session.
     pub(crate) by: u64,
+    /// Shared subscription of all these messages.
+    pub(crate) group: GroupId,
     /// Number of the last message.
     pub(crate) last: u64,
 }
@@ -49,7 +59,10 @@ pub(crate) fn encode(id: &ClientKey, subscriptions: u64, left: Option<RemainingQ
     if let Some(RemainingQueue { first, sent_upto, returned }) = left {
         put_varint(&mut out, first);
         put_varint(&mut out, sent_upto);
-        returned.into_iter().flat_map(|it| [it.by, it.last]).for_each(|number| put_varint(&mut out, number));
+        returned
+            .into_iter()
+            .flat_map(|it| [it.by, it.group.0, it.last])
+            .for_each(|number| put_varint(&mut out, number));
     }
     out
 }
@@ -71,7 +84,10 @@ pub(crate) fn decode(value: Bytes) -> Result<(ClientKey, u64, Option<RemainingQu
 
 fn read_remaining(r: &mut Reader) -> Result<RemainingQueue, WireError> {
     let (first, sent_upto) = (r.varint()?, r.varint()?);
-    let returned = if r.is_empty() { None } else { Some(Returned { by: r.varint()?, last: r.varint()? }) };
+    let returned = match r.is_empty() {
+        true => None,
+        false => Some(Returned { by: r.varint()?, group: GroupId(r.varint()?), last: r.varint()? }),
+    };
     Ok(RemainingQueue { first, sent_upto, returned })
 }
 
@@ -86,12 +102,13 @@ mod tests {
             tenant in "[a-z]{1,9}",
             client in ".{1,20}",
             subscriptions in any::<u64>(),
-            left in any::<Option<(u64, u64, Option<(u64, u64)>)>>(),
+            left in any::<Option<(u64, u64, Option<(u64, u64, u64)>)>>(),
         ) {
             prop_assume!(!client.contains('\0'));
             let id = ClientKey { tenant: tenant_id(tenant.into()).unwrap(), client: client_id(client.into()).unwrap() };
             let left = left.map(|(first, sent_upto, returned)| {
-                RemainingQueue { first, sent_upto, returned: returned.map(|(by, last)| Returned { by, last }) }
+                let returned = returned.map(|(by, group, last)| Returned { by, group: GroupId(group), last });
+                RemainingQueue { first, sent_upto, returned }
             });
             prop_assert_eq!(decode(encode(&id, subscriptions, left).into()), Ok((id, subscriptions, left)));
         }

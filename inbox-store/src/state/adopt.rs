@@ -168,7 +168,7 @@ impl State {
             (Part::SharedEntries(id, entries), Some(adopted))
                 if adopted.target != 0 && !self.inboxes.contains_key(&adopted.target) =>
             {
-                self.return_entries(cx, id, adopted, entries, space)
+                self.return_entries(cx, id, adopted, entries, space)?
             }
             (Part::Entries(entries) | Part::SharedEntries(_, entries), Some(adopted)) => {
                 let adopted = self.adopt_entries(cx, adopted, entries, false, options, space)?;
@@ -409,7 +409,7 @@ impl State {
             let groups = surplus.as_ref().map(|it| remove_surplus(&mut new.head, it)).unwrap_or_default();
             let is_returned = !groups.is_empty();
             if let Some(id) = self.inboxes.get(&target).filter(|_| is_returned).map(|inbox| inbox.id.clone()) {
-                self.keep_returned(cx, (&id, target), EntryHead { groups, ..head.clone() }, &new.body, space);
+                self.keep_returned(cx, (&id, target), &EntryHead { groups, ..head.clone() }, &new.body, space)?;
             }
             // The client may also have ended the session meanwhile.
             let Some(inbox) = self.inboxes.get_mut(&target).filter(|_| surplus.is_none_or(|it| it.above.is_some()))
@@ -459,7 +459,7 @@ impl State {
         mut adopted: Adopted,
         entries: &[(u64, EntryHead, Bytes)],
         space: &mut dyn KvSpace,
-    ) -> Adopted {
+    ) -> Result<Adopted, KvError> {
         let id = Arc::new(ClientKey { tenant: id.tenant.detached(), client: id.client.detached() });
         for (seq, head, message) in entries {
             if *seq < adopted.next_seq {
@@ -468,11 +468,11 @@ impl State {
             if head.groups.is_empty() {
                 self.count_discarded();
             } else {
-                self.keep_returned(cx, (&id, adopted.target), head.clone(), &EntryBody::Inline(message.clone()), space);
+                self.keep_returned(cx, (&id, adopted.target), head, &EntryBody::Inline(message.clone()), space)?;
             }
             adopted.next_seq = seq + 1;
         }
-        adopted
+        Ok(adopted)
     }
 
     fn count_discarded(&mut self) {

@@ -179,7 +179,7 @@ impl State {
             let Some(client) = receiver.returns_as.as_ref().filter(|_| !groups.is_empty()) else { continue };
             let id = Arc::new(ClientKey { tenant: insert.tenant.clone(), client: client.detached() });
             let head = EntryHead { groups, ..head_of(insert, receiver) };
-            self.keep_returned(cx, (&id, receiver.incarnation), head, &EntryBody::Inline(insert.body.clone()), space);
+            self.keep_returned(cx, (&id, receiver.incarnation), &head, &EntryBody::Inline(insert.body.clone()), space)?;
         }
         Ok(outcomes)
     }

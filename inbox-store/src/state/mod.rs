@@ -78,8 +78,8 @@ pub(crate) struct State {
     holders: BTreeMap<NodeRun, u64>,
     /// Ended sessions to which subscription routes may still exist, and queues of [`returned`] messages.
     ended: BTreeMap<u64, EndedInbox>,
-    /// Those of `ended` that have left a queue, by client.
-    left_queues: BTreeSet<(Arc<ClientKey>, u64)>,
+    /// Those of `ended` that have left a queue, by client and [`RemainingQueue::group`].
+    left_queues: BTreeSet<(Arc<ClientKey>, Option<inbox_api::GroupId>, u64)>,
     /// Index of the last log entry in which a session gave a message to another range, or 0 if none has since the state
     /// was loaded.
     given_at: u64,

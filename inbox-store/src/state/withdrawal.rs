@@ -99,16 +99,7 @@ impl State {
             let value = space.get(&key)?.ok_or_else(missing)?;
             let (mut head, stored) = entry::decode(value).map_err(corrupt("read a queued message"))?;
             let (leaves, groups) = (surplus.is_all(head.qos), remove_surplus(&mut head, surplus));
-            if !groups.is_empty() {
-                stored.shared().map(|id| self.ledger.refer(id, space)).transpose()?;
-                self.keep_returned(
-                    cx,
-                    (&id, version.incarnation),
-                    EntryHead { groups, ..head.clone() },
-                    &stored,
-                    space,
-                );
-            }
+            self.keep_returned(cx, (&id, version.incarnation), &EntryHead { groups, ..head.clone() }, &stored, space)?;
             if let Some(inbox) = self.inboxes.get_mut(&version.incarnation).filter(|_| leaves) {
                 inbox.remove(*seq, &mut self.ledger, space)?;
                 inbox.save_cursor(space);

@@ -26,6 +26,7 @@ pub(super) enum TestAnswer {
     Queued(ClientKey, SessionVersion),
     Will(ClientKey, SessionVersion),
     Ended(ClientKey, u64, Vec<SubscriptionFilter>),
+    EndedWithQueue(u64),
     Fenced(ClientKey, SessionVersion),
     Interrupted(ClientKey, SessionVersion),
 }
@@ -46,6 +47,10 @@ impl InboxListener for Listener {
 
     fn ended(&self, inbox: &ClientKey, incarnation: u64, subscriptions: Vec<SubscriptionFilter>) {
         self.0.lock().push(TestAnswer::Ended(inbox.clone(), incarnation, subscriptions));
+    }
+
+    fn ended_with_queue(&self, _: &ClientKey, incarnation: u64) {
+        self.0.lock().push(TestAnswer::EndedWithQueue(incarnation));
     }
 
     fn fenced(&self, inbox: &ClientKey, version: SessionVersion) {
@@ -489,6 +494,31 @@ async fn what_waits_for_a_shared_group_outlives_its_member_until_others_have_it(
         assert!(!backup_must_wait());
     }
     assert_eq!(payloads(&node.fetch("d", other, 1).await), [&b"taken"[..], b"1", b"2", b"3", b"taken"]);
+}
+
+#[tokio::test]
+async fn a_returned_job_waits_only_for_earlier_ones_of_its_own_group() {
+    let node = Node::new();
+    let member = node.attach(attach("c", 100)).await;
+    node.attach(Attach { clean_start: true, ..attach("c", 100) }).await;
+    for (payload, count) in [(b"1", 1), (b"2", 2)] {
+        let receiver =
+            inbox_api::InboxReceiver { groups: crate::testing::groups(count), ..to("c", member.incarnation) };
+        node.store.insert(insert(payload, vec![receiver])).await.unwrap();
+    }
+    let next_queue = async || {
+        let is_queue = |told: &TestAnswer| matches!(told, TestAnswer::EndedWithQueue(_));
+        let told = eventually(|| node.listener.0.lock().extract_if(.., |told| is_queue(told)).next()).await;
+        let TestAnswer::EndedWithQueue(number) = told else { panic!("no queue") };
+        let left = node.store.left_behind(&inbox("c"), number, 0).await.unwrap().entries;
+        (number, left.iter().map(|it| (it.message.payload[0], it.groups.ids().to_vec())).collect::<Vec<_>>())
+    };
+    let groups = crate::testing::groups(2).ids().to_vec();
+    let (first, queue) = next_queue().await;
+    assert_eq!(queue, [(b'1', vec![groups[0]])]);
+    assert_eq!(next_queue().await.1, [(b'2', vec![groups[1]])]);
+    node.store.settle_ended(&[(inbox("c"), first)]).await.unwrap();
+    assert_eq!(next_queue().await.1, [(b'2', vec![groups[0]])]);
 }
 
 #[tokio::test]
