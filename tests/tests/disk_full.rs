@@ -439,6 +439,31 @@ fn a_stream_refuses_messages_while_the_disk_is_full_but_can_be_read_changed_and_
 }
 
 #[test]
+fn the_jobs_of_an_ended_member_wait_for_disk_space_and_a_backup_says_so() -> io::Result<()> {
+    let Some(disk) = SmallDisk::mount()? else { return Ok(()) };
+    let node = start(&disk.data_dir())?;
+    let connect = |client_id| Client::connect(node.mqtt(), &Connect::persistent(Level::V5, client_id));
+    let join = |client_id| {
+        let mut member = connect(client_id)?;
+        member.subscribe("$share/g/jobs", 1)?;
+        member.disconnect()
+    };
+    join("first")?;
+    Client::connect(node.mqtt(), &Connect::clean(Level::V5, "publisher"))?.publish("jobs", "job", 1, false)?;
+    join("second")?;
+    disk.fill_up_to(50 << 20)?;
+    wait_until("the disk is full", LIMIT, || Ok(node.metric("hermod_disk_writable")? == 0.0))?;
+    Client::connect(node.mqtt(), &Connect::clean(Level::V5, "first"))?.disconnect()?;
+
+    let (is_saved, text) = node.run(&["backup", "create", "backup"])?;
+    assert!(!is_saved && text.contains("while a disk is full"), "{text}");
+    disk.free()?;
+    wait_until("a backup succeeds", LIMIT, || Ok(node.run(&["backup", "create", "backup"])?.0))?;
+    assert_eq!(connect("second")?.messages(1)?, [("jobs".to_owned(), "job".to_owned())]);
+    Ok(())
+}
+
+#[test]
 fn a_user_can_be_removed_while_the_disk_is_full() -> io::Result<()> {
     let Some(disk) = SmallDisk::mount()? else { return Ok(()) };
     let arguments = vec!["-Dauth.providers=clusterUsers".to_owned()];

@@ -84,6 +84,9 @@ const BEGINS_WITHIN: Duration = Duration::from_secs(8);
 const TRY_AGAIN: Duration = Duration::from_millis(250);
 /// Time for which a node holds its handovers between ranges, if one of them has spoiled an attempt.
 const HOLD_HANDOVERS: Duration = Duration::from_secs(2);
+/// Reason why a backup would miss messages that are between two queues.
+const PASSING_ON: &str = "messages of ended or withdrawn members are still on their way to other members of their shared \
+                          subscriptions; they wait while a disk is full, a range has no quorum or a partial restore runs";
 
 /// Shared settings about backups, and the backups for which this node reads data.
 pub(crate) struct Backups {
@@ -196,8 +199,8 @@ impl Backups {
         let remedy = match without_quorum {
             true => "Try another node",
             false => {
-                "`hermod status` names the ranges that don't serve. If their quorum is lost, add `--without-quorum` \
-                      to back up what the reachable nodes have"
+                "Fix the problems that `hermod status` shows, and try again. If a quorum is lost, add \
+                 `--without-quorum` for an incomplete backup of what the reachable nodes have"
             }
         };
         Err(AskError::Failed(format!(
@@ -286,10 +289,11 @@ impl Source {
         let why = match until_begun(&mut begin, BEGINS_WITHIN, |begin| try_run(self, begin, parts)) {
             Ok(true) => return,
             Ok(false) if self.without_quorum => "a node could not read its replicas of the sessions".to_owned(),
-            Ok(false) => "too many retained messages change at the same time, a range of the sessions has no leader, \
-                          or sessions are passing on messages of shared subscriptions; try again later, or \
-                          save what is there with `--without-quorum`"
-                .to_owned(),
+            Ok(false) => {
+                format!(
+                    "too many retained messages change at once, a range of the sessions has no leader, or {PASSING_ON}"
+                )
+            }
             Err(KvError { cause, .. }) => cause,
         };
         if !parts.is_closed() {
@@ -333,7 +337,7 @@ impl Source {
             let earlier = handovers()?;
             node.inbox.snapshot(if by_leaders { RangeChoice::Led } else { RangeChoice::All }, &mut |sessions| {
                 if sessions.has_left_messages()? {
-                    return Ok(());
+                    return Err(failed(PASSING_ON));
                 }
                 let mut elsewhere = Elsewhere::default();
                 if by_leaders {
