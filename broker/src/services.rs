@@ -29,6 +29,7 @@ pub(crate) mod tokens;
 use crate::cluster::{Membership, SharedSettings};
 use crate::metadata::Metadata;
 use backup::Backups;
+pub(crate) use backup::presume_restore;
 use bans::Bans;
 use base_kv::Host;
 use base_task::service;
@@ -99,6 +100,7 @@ impl Services {
         let backups = Backups::new(parts, restores);
         service("restore guard", stop, backups.guard_restore(config.state_store.await_restore, stopped()));
         service("import guard", stop, backups.guard_import(config.state_store.await_import, stopped()));
+        service("restores", stop, backups.report_restores(stopped()));
         service("abandoned restore", stop, backups.resume_abandoned(stopped()));
 
         let history = Arc::new(History::open(config.data_dir.clone(), node.run.node.to_string()));

@@ -11,7 +11,7 @@ use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
-use std::process::Stdio;
+use std::process::{Child, ChildStdin, Stdio};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -891,36 +891,94 @@ fn a_restored_member_passes_its_messages_to_the_shared_subscriptions_that_chose_
     Ok(())
 }
 
-#[test]
-fn the_jobs_of_a_member_that_ends_during_a_partial_restore_go_to_a_member_that_is_restored_later() -> io::Result<()> {
-    let (old, new) = (Node::start_default()?, Node::start_default()?);
+/// Jobs in the queue of the member `first`.
+const JOBS: std::ops::Range<u32> = 10..70;
+
+/// Returns a backup of a shared subscription, in which [`JOBS`] precede the member `second`.
+fn backup_with_jobs() -> io::Result<Vec<u8>> {
+    let old = Node::start_default()?;
     let join = |client_id| {
         let mut member = persistent(old.mqtt(), client_id)?;
-        member.subscribe("$share/g/jobs", 1)?;
+        member.subscribe("$share/g/jobs/#", 1)?;
         member.disconnect()
     };
     join("first")?;
-    let (mut publisher, jobs) = (guest(old.mqtt())?, 10..70);
-    for job in jobs.clone() {
-        publisher.publish("jobs", &job.to_string().repeat(50_000), 1, false)?;
+    let mut publisher = guest(old.mqtt())?;
+    for job in JOBS {
+        publisher.publish("jobs/x", &job.to_string().repeat(50_000), 1, false)?;
     }
     join("second")?;
     run(&old, &["backup", "create", "backup"])?;
-    let backup = fs::read(old.scratch().join("backup"))?;
-    let (early, late) = backup.split_at(backup.len() / 2);
+    fs::read(old.scratch().join("backup"))
+}
 
-    let mut restore = new.command(&["restore", "-", "--only", "sessions"])?.stdin(Stdio::piped()).spawn()?;
+/// Begins a partial restore, and waits until the member `first` has a route and some of its jobs.
+fn restore_half(node: &Node, backup: &[u8]) -> io::Result<(Child, ChildStdin)> {
+    let mut restore = node.command(&["restore", "-", "--only", "sessions"])?.stdin(Stdio::piped()).spawn()?;
     let mut input = restore.stdin.take().ok_or(io::ErrorKind::BrokenPipe)?;
-    input.write_all(early)?;
-    wait_until("the first member has a route", LIMIT, || Ok(new.metric("hermod_routes")? == 1.0))?;
-    Client::connect(new.mqtt(), &Connect::clean(Level::V5, "first"))?.disconnect()?;
-    wait_until("the route is removed", LIMIT, || Ok(new.metric("hermod_routes")? == 0.0))?;
-    input.write_all(late)?;
+    input.write_all(&backup[..backup.len() / 2])?;
+    wait_until("the first member has a route", LIMIT, || Ok(node.metric("hermod_routes")? == 1.0))?;
+    Ok((restore, input))
+}
+
+/// Runs `meanwhile` in the middle of a partial restore of [`backup_with_jobs`].
+fn during_partial_restore<T>(node: &Node, meanwhile: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
+    let backup = backup_with_jobs()?;
+    let (mut restore, mut input) = restore_half(node, &backup)?;
+    let result = meanwhile()?;
+    input.write_all(&backup[backup.len() / 2..])?;
     drop(input);
     assert!(restore.wait()?.success());
+    Ok(result)
+}
 
-    let received = persistent(new.mqtt(), "second")?.messages(jobs.len())?;
-    assert!(received.iter().map(|(_, payload)| &payload[..2]).eq(jobs.map(|job| job.to_string())));
+fn end_first_member(node: &Node) -> io::Result<()> {
+    Client::connect(node.mqtt(), &Connect::clean(Level::V5, "first"))?.disconnect()?;
+    wait_until("the route is removed", LIMIT, || Ok(node.metric("hermod_routes")? == 0.0))
+}
+
+fn jobs_of_second_member(node: &Node) -> io::Result<Vec<u32>> {
+    let received = persistent(node.mqtt(), "second")?.messages(JOBS.len())?;
+    received.iter().map(|(_, payload)| payload[..2].parse().map_err(io::Error::other)).collect()
+}
+
+#[test]
+fn the_jobs_of_a_member_that_ends_during_a_partial_restore_go_to_a_member_that_is_restored_later() -> io::Result<()> {
+    let node = Node::start_default()?;
+    during_partial_restore(&node, || end_first_member(&node))?;
+    assert_eq!(jobs_of_second_member(&node)?, Vec::from_iter(JOBS));
+    Ok(())
+}
+
+#[test]
+fn the_jobs_of_a_member_that_is_denied_during_a_partial_restore_go_to_a_member_that_is_restored_later() -> io::Result<()>
+{
+    let node = Node::start_default()?;
+    fs::write(
+        node.scratch().join("rules.yml"),
+        "rules:\n  - { deny: subscribe, clients: first, topics: jobs/x }\n  - { allow: all, topics: '#' }\n",
+    )?;
+    run(&node, &["acl", "set", "rules.yml"])?;
+    let _first = during_partial_restore(&node, || {
+        let mut first = persistent(node.mqtt(), "first")?;
+        // This message is queued behind the jobs.
+        first.subscribe("own", 1)?;
+        first.publish("own", "last", 1, false)?;
+        first.message().map(|_| first)
+    })?;
+    assert_eq!(BTreeSet::from_iter(jobs_of_second_member(&node)?), BTreeSet::from_iter(JOBS));
+    Ok(())
+}
+
+#[test]
+fn a_full_restore_gives_the_jobs_that_a_merged_session_cannot_take_to_another_member() -> io::Result<()> {
+    let (backup, node) = (backup_with_jobs()?, Node::start_default()?);
+    // With a will, a clean session is stored, and so is merged with the one in the backup.
+    let will = Some(wire::Will { topic: "gone", payload: "", delay: 0 });
+    let _first = Client::connect(node.mqtt(), &Connect { will, ..Connect::clean(Level::V5, "first") })?;
+    fs::write(node.scratch().join("backup"), backup)?;
+    run(&node, &["restore", "backup"])?;
+    assert_eq!(jobs_of_second_member(&node)?, Vec::from_iter(JOBS));
     Ok(())
 }
 

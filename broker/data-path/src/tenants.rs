@@ -92,8 +92,8 @@ pub struct Tenants {
     generations: ArcSwap<HashMap<TenantId, u32>>,
     /// Tenants whose deletion record can't be read. Their data may be that of an earlier tenant with the same name.
     pub damaged_deletions: ArcSwap<HashSet<TenantId>>,
-    /// Tenants with a partial restore in progress, and the times at which the restores count as abandoned.
-    pub restores: ArcSwap<HashMap<TenantId, WallMs>>,
+    /// Times at which the unfinished restores count as abandoned, by tenant. That of the whole cluster has none.
+    pub restores: ArcSwap<HashMap<Option<TenantId>, WallMs>>,
     shards: usize,
 }
 
@@ -116,6 +116,12 @@ impl Tenants {
             restores: ArcSwap::default(),
             shards,
         }
+    }
+
+    /// Returns whether a restore may still add sessions and their routes to a tenant.
+    pub(crate) fn is_restoring(&self, tenant: &TenantId, now: WallMs) -> bool {
+        let restores = self.restores.load();
+        [None, Some(tenant.clone())].iter().any(|key| restores.get(key).is_some_and(|until| now < *until))
     }
 
     /// Returns the settings of the tenants that have none of their own.

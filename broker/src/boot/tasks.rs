@@ -22,6 +22,7 @@ pub(super) fn start(
     timing_factor: u32,
     stop: &CancellationToken,
 ) {
+    crate::services::presume_restore(node);
     tasks::start(node, queues, stop);
     service("clock", stop, Arc::clone(&network.clock).run(stop.clone()));
     service("disk space", stop, run_disk(Arc::clone(&node.disk), stop.clone()));

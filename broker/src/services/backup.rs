@@ -58,6 +58,7 @@ use management::model::{Backup, BackupOptions};
 use metadata_store::Store;
 use mqtt_auth::{PasswordError, random_password};
 use pace::Pace;
+pub(crate) use restore::presume_restore;
 pub(super) use restore::waiting_bridges;
 use retain_store::RetainedSnapshot;
 use serde_json::json;
@@ -86,7 +87,7 @@ const TRY_AGAIN: Duration = Duration::from_millis(250);
 const HOLD_HANDOVERS: Duration = Duration::from_secs(2);
 /// Reason why a backup would miss messages that are between two queues.
 const PASSING_ON: &str = "messages of ended or withdrawn members are still on their way to other members of their shared \
-                          subscriptions; they wait while a disk is full, a range has no quorum or a partial restore runs";
+                          subscriptions; they wait while a disk is full, a range has no quorum or a restore runs";
 
 /// Shared settings about backups, and the backups for which this node reads data.
 pub(crate) struct Backups {
@@ -128,6 +129,11 @@ impl Backups {
         // The listeners may open before the task runs.
         self.node.conditions.set(Condition::Restoring, awaits);
         restore::keep_clients_away(Arc::clone(&self.node), Arc::clone(&self.notes), awaits, stop)
+    }
+
+    /// See [`restore::report_restores`].
+    pub(crate) fn report_restores(&self, stop: CancellationToken) -> impl Future<Output = ()> + use<> {
+        restore::report_restores(Arc::clone(&self.node), Arc::clone(&self.notes), stop)
     }
 
     /// See [`restore::resume_abandoned`].

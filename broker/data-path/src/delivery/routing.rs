@@ -12,7 +12,7 @@ mod shares;
 pub(crate) use denials::{Denials, publisher_of};
 pub(crate) use groups::Picked;
 pub(crate) use handover::Passing;
-pub(crate) use redistribute::{Filters, Member, Untaken};
+pub(crate) use redistribute::{Filters, Member};
 pub(crate) use shares::Shares;
 
 use crate::delivery::batch::BatchTarget;

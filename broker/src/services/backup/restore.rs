@@ -83,6 +83,11 @@ impl Progress {
         restores.filter_map(|(_, entry)| serde_json::from_value(entry.value.clone()).ok()).collect()
     }
 
+    /// Returns the restores that are not abandoned.
+    fn running(notes: &SharedSettings, now: WallMs) -> Vec<Self> {
+        Self::all(notes).into_iter().filter(|it| !it.is_abandoned(now)).collect()
+    }
+
     /// Returns the tenant of a partial restore.
     fn tenant(&self) -> String {
         let named = self.wanted.only.iter().find_map(|part| part.strip_prefix("tenant:"));
@@ -121,18 +126,47 @@ impl Progress {
 /// Returns the names of the bridges that must not run yet, because their incoming messages would miss the sessions of a
 /// partial restore. An abandoned restore holds none: its sessions have routes by then, and its streams refuse messages.
 pub(crate) fn waiting_bridges(notes: &SharedSettings, now: WallMs) -> BTreeSet<String> {
-    Progress::all(notes).into_iter().filter(|it| !it.is_abandoned(now)).flat_map(|it| it.bridges).collect()
+    Progress::running(notes, now).into_iter().flat_map(|it| it.bridges).collect()
 }
 
-/// Returns the tenants with a partial restore, and the times at which the restores count as abandoned.
-fn partial_restores(notes: &SharedSettings) -> HashMap<TenantId, WallMs> {
-    let until = |it: &Progress| WallMs(it.active_millis).plus_secs(SILENCE_MAX.as_secs());
-    let partial = Progress::all(notes).into_iter().filter(|it| !it.is_whole());
-    partial.filter_map(|it| Some((TenantId::new(it.tenant()).ok()?, until(&it)))).collect()
+/// Makes the data path wait for a restore until [`report_restores`] knows better. Call it before its tasks start.
+pub(crate) fn presume_restore(node: &Node) {
+    node.tenants.restores.store(Arc::new([(None, WallMs(u64::MAX))].into()));
+}
+
+/// Tells the data path which tenants are being restored, until `stop`.
+pub(crate) async fn report_restores(node: Arc<Node>, notes: Arc<SharedSettings>, stop: CancellationToken) {
+    let restore = |it: Progress| {
+        let tenant = if it.is_whole() { None } else { Some(TenantId::new(it.tenant()).ok()?) };
+        Some((tenant, WallMs(it.active_millis).plus_secs(SILENCE_MAX.as_secs())))
+    };
+    let (restores, mut changes) = (&node.tenants.restores, notes.entries());
+    let report = async {
+        loop {
+            changes.mark_unchanged();
+            let mut running = Progress::running(&notes, node.clock.wall());
+            running.sort_by_key(|it| it.active_millis);
+            let current: HashMap<_, _> = running.into_iter().filter_map(restore).collect();
+            let mut with_ended = HashMap::clone(&restores.load());
+            with_ended.extend(current.clone());
+            let has_ended = with_ended.len() > current.len();
+            restores.store(Arc::new(with_ended));
+            // For this node, a restore ends only when its routes have arrived.
+            if has_ended && !node.dist.catch_up().await {
+                tokio::time::sleep(CHECKED_EVERY).await;
+                continue;
+            }
+            restores.store(Arc::new(current));
+            if changes.changed().await.is_err() {
+                return;
+            }
+        }
+    };
+    stop.run_until_cancelled(report).await;
 }
 
 /// Refuses clients on this node while a whole backup is restored, until `stop`. With `awaits`, also refuses them
-/// before. Also tells the data path about partial restores.
+/// before.
 pub(crate) async fn keep_clients_away(
     node: Arc<Node>,
     notes: Arc<SharedSettings>,
@@ -142,7 +176,6 @@ pub(crate) async fn keep_clients_away(
     let mut changes = notes.entries();
     loop {
         changes.mark_unchanged();
-        node.tenants.restores.store(Arc::new(partial_restores(&notes)));
         let progress = Progress::read(&notes).filter(Progress::is_whole);
         let since = progress.as_ref().map(|it| node.clock.wall().since(WallMs(it.active_millis)));
         let left = since.and_then(|since| SILENCE_MAX.checked_sub(Duration::from_millis(since)));

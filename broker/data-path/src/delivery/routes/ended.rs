@@ -2,7 +2,7 @@
 //! members of their shared subscriptions.
 
 use crate::delivery::node::Node;
-use crate::delivery::routing::{Filters, Member, Untaken};
+use crate::delivery::routing::{Filters, Member};
 use base_types::{ClientKey, ConnectionOrder, SubscriptionFilter, SubscriptionOptions};
 use dist_worker::api::{Receiver, Route};
 use futures_util::stream::{self, FuturesUnordered, StreamExt};
@@ -89,25 +89,20 @@ async fn clean_up(node: &Arc<Node>, mut sessions: Vec<Ended>) -> Result<(), Stri
     }
     sessions.retain(|ended| node.inbox.incarnation(&ended.inbox) != Some(ended.incarnation));
     let routes: Vec<_> = sessions.iter().flat_map(Ended::routes).collect();
-    // A restore that has ended by now has stored its routes.
-    let (restores, now) = (node.tenants.restores.load_full(), node.clock.wall());
     // Either way, this node then knows all members that have subscribed before the messages were left.
     if !routes.is_empty() {
         node.dist.retire(routes).await.map_err(|error| error.to_string())?;
     } else if !node.dist.catch_up().await {
         return Err("the route store has no leader".to_owned());
     }
-    let passing = stream::iter(sessions).map(|ended| {
-        let is_restoring = restores.get(&ended.inbox.tenant).is_some_and(|until| now < *until);
-        pass_on(node, ended, if is_restoring { Untaken::Wait } else { Untaken::Drop })
-    });
-    let done: Vec<_> = passing.buffer_unordered(QUEUES_AT_ONCE).filter_map(ready).collect().await;
+    let passing = stream::iter(sessions).map(|ended| pass_on(node, ended)).buffer_unordered(QUEUES_AT_ONCE);
+    let done: Vec<_> = passing.filter_map(ready).collect().await;
     node.inbox.settle_ended(&done).await.map_err(|error| error.to_string())
 }
 
 /// Passes on a queue, and returns its session if that has succeeded.
-async fn pass_on(node: &Arc<Node>, ended: Ended, untaken: Untaken) -> Option<(ClientKey, u64)> {
-    if let Err(error) = ended.as_member().pass_on_left(node, untaken).await {
+async fn pass_on(node: &Arc<Node>, ended: Ended) -> Option<(ClientKey, u64)> {
+    if let Err(error) = ended.as_member().pass_on_left(node).await {
         debug!(client = %ended.inbox.client, %error, "the messages of this client's ended session could not be passed on yet; tries again when the store reports the session again");
         return None;
     }

@@ -30,7 +30,7 @@ pub(super) struct Handover {
     /// Client and number of the session for which the message was meant.
     pub(super) giver: (ClientKey, u64),
     pub(super) origin: Origin,
-    pub(super) group: Arc<SharedFilter>,
+    pub(super) group: GroupId,
     pub(super) message: Arc<Message>,
     pub(super) candidates: Candidates,
     pub(super) doubt: Doubt,
@@ -63,29 +63,47 @@ impl Drop for Doubt {
 struct Attempt {
     inserted: InboxFuture<Vec<InsertOutcome>>,
     /// Chosen member, if it has no queue. It gets the message after the insert.
-    direct: Option<Picked>,
+    direct: Option<(Picked, Arc<SharedFilter>)>,
     /// Chosen member, if it has a queue.
     member: Option<ClientId>,
 }
 
+impl Attempt {
+    fn failed(error: InboxError) -> Self {
+        Self { inserted: Box::pin(ready(Err(error))), direct: None, member: None }
+    }
+}
+
 impl Handover {
-    /// Chooses a member and sends the insert. Returns `None` if there is no member.
+    /// Like [`Self::send`], but fails instead of finding no member while a restore may still add one.
     fn attempt(&self, node: &Node) -> Option<Attempt> {
-        let Self { giver: (ClientKey { tenant, .. }, _), group, message, .. } = self;
+        // The check precedes the choice, because only the end of a restore implies that its routes are known.
+        let may_wait =
+            self.candidates != Candidates::Nobody && node.tenants.is_restoring(&self.giver.0.tenant, node.clock.wall());
+        self.send(node).or_else(|| {
+            let restoring = || InboxError::Unavailable { cause: "its tenant is being restored".to_owned() };
+            (may_wait && self.is_deleted(node) != Ok(true)).then(|| Attempt::failed(restoring()))
+        })
+    }
+
+    /// Chooses a member and sends the insert. Returns `None` if there is no member.
+    fn send(&self, node: &Node) -> Option<Attempt> {
+        let Self { giver: (ClientKey { tenant, .. }, _), message, .. } = self;
+        let group = node.find_group(tenant, self.group, message)?;
         let picked = match self.candidates {
-            Candidates::All => Some(node.pick_member(tenant, group, message, &[])?),
-            Candidates::NotDenied => Some(node.pick_except(tenant, group, message, &[], &Denials::of(message))?),
+            Candidates::All => Some(node.pick_member(tenant, &group, message, &[])?),
+            Candidates::NotDenied => Some(node.pick_except(tenant, &group, message, &[], &Denials::of(message))?),
             Candidates::Nobody => None,
         };
         // The check follows the choice, because the routes may belong to the next tenant with this name by now.
         match self.is_deleted(node) {
             Ok(false) => {}
             Ok(true) => return None,
-            Err(error) => return Some(Attempt { inserted: Box::pin(ready(Err(error))), direct: None, member: None }),
+            Err(error) => return Some(Attempt::failed(error)),
         }
         let (receivers, direct) = match picked {
-            Some(Picked::Inbox(member)) => (vec![node.inbox_receiver(tenant, group, member, message)?], None),
-            direct => (Vec::new(), direct),
+            Some(Picked::Inbox(member)) => (vec![node.inbox_receiver(tenant, &group, member, message)?], None),
+            direct => (Vec::new(), direct.zip(Some(group))),
         };
         let member = receivers.first().map(|receiver| receiver.client.clone());
         let (tenant, message, origin) = (tenant.clone(), Arc::clone(message), self.origin.clone());
@@ -119,10 +137,13 @@ impl Handover {
                 outcome => {
                     // This attempt has taken the message, so no earlier one did.
                     self.doubt.clear();
-                    let Self { giver: (ClientKey { tenant, .. }, _), group, message, .. } = &*self;
+                    let Self { giver: (ClientKey { tenant, .. }, _), message, .. } = &*self;
                     // Another node chooses among the members that it has now.
                     let direct = direct.filter(|_| self.is_deleted(node) != Ok(true));
-                    return Ok(outcome.is_some() || node.deliver_to_member(direct, tenant, group, message, &[]));
+                    let deliver = |(picked, group): (_, Arc<_>)| {
+                        node.deliver_to_member(Some(picked), tenant, &group, message, &[])
+                    };
+                    return Ok(outcome.is_some() || direct.is_some_and(deliver));
                 }
             }
             let Some(next) = retries.next().and_then(|_| self.attempt(node)) else {
@@ -164,7 +185,7 @@ impl Passing {
     }
 
     pub(super) fn failed_groups(&self) -> impl Iterator<Item = GroupId> {
-        self.failed.iter().map(|handover| GroupId::of(&handover.group))
+        self.failed.iter().map(|handover| handover.group)
     }
 
     /// Sends one copy. Returns whether there was a member.

@@ -60,14 +60,6 @@ impl Filters {
     }
 }
 
-/// Treatment of an ended session's messages that no other member takes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Untaken {
-    Drop,
-    /// Keeps them and the rest of the queue, because a restore may still add members.
-    Wait,
-}
-
 /// Persistent session that gives queued messages to other members of its shared subscriptions.
 #[derive(Debug)]
 pub(crate) struct Member {
@@ -122,7 +114,7 @@ impl Member {
         message: &Arc<Message>,
         candidates: Candidates,
     ) -> (Passing, u64) {
-        let (groups, tenant) = (self.filters.groups_of(entry), &self.inbox.tenant);
+        let groups = self.filters.groups_of(entry);
         let count = groups.ids().len();
         let (mut passing, mut lost) = (Passing::new(entry.seq), count.max(1) as u64);
         let has_ended = matches!(self.giver, Giver::Ended(_));
@@ -136,8 +128,7 @@ impl Member {
             _ => candidates,
         };
         // A single shared subscription takes the message itself, which is copy 0.
-        for (copy, id) in (u16::from(count > 1)..=u16::MAX).zip(groups.ids()) {
-            let Some(group) = node.find_group(tenant, *id, message) else { continue };
+        for (copy, &group) in (u16::from(count > 1)..=u16::MAX).zip(groups.ids()) {
             let (inbox, seq) = (self.inbox.clone(), copy_number(entry.seq, copy));
             let (giver, origin) = ((inbox.clone(), self.session), Origin::Left { inbox, giver: self.giver, seq });
             let (message, doubt) = (Arc::clone(message), Doubt::default());
@@ -149,7 +140,7 @@ impl Member {
 
     /// Passes on the queue of an ended session, or of returned messages. Call it after the subscription routes of the
     /// session are removed. It may be called again after an error, because the store gives each message away only once.
-    pub(crate) async fn pass_on_left(mut self, node: &Arc<Node>, untaken: Untaken) -> Result<(), InboxError> {
+    pub(crate) async fn pass_on_left(mut self, node: &Arc<Node>) -> Result<(), InboxError> {
         let (mut from, mut lost, mut result) = (0, 0, Ok(()));
         // Shared subscriptions whose later messages must not overtake a failed one. The others go on.
         let mut stuck: Vec<GroupId> = Vec::new();
@@ -166,9 +157,6 @@ impl Member {
                 stuck.extend((!stuck.contains(&id)).then_some(id));
             }
             lost += settled.lost + remaining.iter().sum::<u64>();
-            if lost > 0 && untaken == Untaken::Wait {
-                return Err(InboxError::Unavailable { cause: "its tenant is being restored".to_owned() });
-            }
             result = result.and(settled.result);
             // Without members, nothing above waits, and a long queue would keep this thread from Raft's tasks.
             tokio::task::yield_now().await;
