@@ -971,6 +971,18 @@ fn the_jobs_of_a_member_that_is_denied_during_a_partial_restore_go_to_a_member_t
 }
 
 #[test]
+fn a_partial_restore_outlasts_another_one_of_its_tenant() -> io::Result<()> {
+    let node = Node::start_default()?;
+    run(&node, &["backup", "create", "empty"])?;
+    during_partial_restore(&node, || {
+        end_first_member(&node)?;
+        run(&node, &["restore", "empty", "--only", "retained"])
+    })?;
+    assert_eq!(jobs_of_second_member(&node)?, Vec::from_iter(JOBS));
+    Ok(())
+}
+
+#[test]
 fn a_full_restore_gives_the_jobs_that_a_merged_session_cannot_take_to_another_member() -> io::Result<()> {
     let (backup, node) = (backup_with_jobs()?, Node::start_default()?);
     // With a will, a clean session is stored, and so is merged with the one in the backup.

@@ -73,7 +73,7 @@ use tokio::sync::{Mutex, mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
-/// Maximum number of settings about backups that the nodes share. Each unfinished restore of a tenant has one.
+/// Maximum number of settings about backups that the nodes share. Each unfinished restore has one.
 pub(super) const NOTES_MAX: usize = 1000;
 /// Name of the shared setting with the last backup.
 const LAST: &str = "last";

@@ -31,12 +31,14 @@ use stream_api::{Stage, StreamView};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
 
-/// Name of the shared setting with the full restore in progress. A partial one is named `restore/TENANT`.
+/// Name of the shared setting with the full restore in progress. A partial one is named `restore/SLOT/TENANT`.
 const RESTORE: &str = "restore";
 /// Name of the shared setting with the number of the backup from which the whole cluster was restored.
 pub(super) const RESTORED: &str = "restored";
 /// Name of the shared setting with [`Progress::active_millis`] of the last abandoned restore whose sessions expire.
 const ABANDONED: &str = "abandoned";
+/// Maximum number of partial restores of one tenant at the same time.
+const SLOTS: u8 = 4;
 /// Number of records that are sent to a store at the same time.
 const AT_ONCE: usize = 512;
 /// Time after a restore within which clients can connect before their wills are published, in seconds. Many of them
@@ -63,6 +65,9 @@ struct Progress {
     /// Whether the restore is noted under the name of its tenant, which releases before 0.4.0 never do.
     #[serde(default)]
     is_of_tenant: bool,
+    /// Number that distinguishes the partial restores of a tenant, below [`SLOTS`].
+    #[serde(default)]
+    slot: u8,
     /// Names of the bridges that this partial restore adds, see [`waiting_bridges`].
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     bridges: BTreeSet<String>,
@@ -104,7 +109,7 @@ impl Progress {
 
     /// Returns the name of the shared setting with this restore.
     fn name(&self) -> String {
-        if self.is_of_tenant { format!("{RESTORE}/{}", self.tenant()) } else { RESTORE.to_owned() }
+        if self.is_of_tenant { format!("{RESTORE}/{}/{}", self.slot, self.tenant()) } else { RESTORE.to_owned() }
     }
 
     fn is_abandoned(&self, now: WallMs) -> bool {
@@ -269,16 +274,18 @@ impl Backups {
             }
             // A later request of this restore may reach an older node.
             let is_of_tenant = !wanted.only.is_empty() && self.host.log_format().writes() >= metadata_store::LOG_FORMAT;
-            Progress {
-                run: fresh.clone(),
+            let (run, bridges) = (fresh.clone(), BTreeSet::new());
+            self.in_free_slot(Progress {
+                run,
                 wanted,
                 active_millis: 0,
                 is_of_tenant,
-                bridges: BTreeSet::new(),
+                slot: 0,
+                bridges,
                 deletions: None,
-            }
+            })?
         };
-        // This restore takes the place of an interrupted one of its tenant, whose sessions would never expire.
+        // This restore takes the place of an abandoned one of its tenant, whose sessions may not expire yet.
         let is_replaced =
             |it: &Progress| it.is_of_tenant && it.name() == progress.name() && it.wanted != progress.wanted;
         if let Some(replaced) = Progress::all(&self.notes).into_iter().find(is_replaced) {
@@ -293,6 +300,19 @@ impl Backups {
         let warning = self.warn_of_reuse(&progress);
         self.note_restore(Progress { run: run.clone(), deletions: Some(deletions), ..progress }).await?;
         Ok(Restore { run, goes_on, warning })
+    }
+
+    /// Gives a new partial restore a slot that no running restore of its tenant has.
+    fn in_free_slot(&self, new: Progress) -> Result<Progress, AskError> {
+        let running = Progress::running(&self.notes, self.node.clock.wall());
+        let is_free = |new: &Progress| !new.is_of_tenant || running.iter().all(|it| it.name() != new.name());
+        (0..SLOTS).map(|slot| Progress { slot, ..new.clone() }).find(is_free).ok_or_else(|| {
+            AskError::conflict(format!(
+                "the tenant {:?} has {SLOTS} unfinished restores; complete one, or wait until one has been interrupted \
+                 for two minutes",
+                new.tenant()
+            ))
+        })
     }
 
     /// Logs and returns a warning if a partial restore may give the data of a deleted tenant to a new one.
