@@ -74,16 +74,19 @@ pub struct Pause {
     /// Whether [`crate::InboxStore::end_partial_restore`] ends the pause, instead of
     /// [`crate::InboxStore::end_restore`]. Both kinds of restore can run at once.
     pub is_partial: bool,
+    /// Whether the restore has let its sessions expire during an interruption. Only then does it bring back a session
+    /// that has ended since it was restored. Otherwise, that session was ended on purpose, and has passed its jobs on.
+    pub has_lapsed: bool,
 }
 
 impl Pause {
     pub(crate) fn encode_to(self, out: &mut impl BufMut) {
         put_varint(out, self.since.0);
-        out.put_u8(self.is_partial.into());
+        out.put_slice(&[self.is_partial.into(), self.has_lapsed.into()]);
     }
 
     pub(crate) fn decode(r: &mut Reader) -> Result<Self, WireError> {
-        Ok(Self { since: WallMs(r.varint()?), is_partial: r.u8()? != 0 })
+        Ok(Self { since: WallMs(r.varint()?), is_partial: r.u8()? != 0, has_lapsed: r.u8()? != 0 })
     }
 }
 
@@ -308,7 +311,7 @@ mod tests {
             (attached, node, run, at) in any::<(bool, u64, u64, u64)>(),
             expiry_secs in any::<u32>(),
             (will_delay, since, hands_on, was_chosen) in any::<(Option<u32>, u64, bool, bool)>(),
-            pause in any::<Option<(u64, bool)>>(),
+            pause in any::<Option<(u64, bool, bool)>>(),
             rollback in any::<Option<(u64, u64, u64, u64, u8)>>(),
             withdrawn_at in any::<Option<u64>>(),
         ) -> InboxRecord {
@@ -328,7 +331,7 @@ mod tests {
                 since,
                 hands_on,
                 was_chosen,
-                pause: pause.map(|(since, is_partial)| Pause { since: WallMs(since), is_partial }),
+                pause: pause.map(|(at, is_partial, has_lapsed)| Pause { since: WallMs(at), is_partial, has_lapsed }),
                 rollback: rollback.map(|(recovered_at, start, end, forgotten_upto, unanswered)| {
                     Box::new(Rollback { recovered_at, unfreed: start..end, forgotten_upto, unanswered })
                 }),

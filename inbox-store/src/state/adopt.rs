@@ -137,9 +137,11 @@ impl State {
                 }
                 Adopted { awaits_will: false, ..adopted }
             }
-            // The session has ended while its restore was interrupted. The first attempt has imported its will.
+            // The session may have expired while its restore was interrupted. The first attempt has imported its will.
             (Part::Inbox(inbox), Some(Adopted { target, .. }))
-                if inbox.covered.is_some() && !self.inboxes.contains_key(&target) =>
+                if inbox.covered.is_some()
+                    && !self.inboxes.contains_key(&target)
+                    && (target == 0 || inbox.pause.is_none_or(|pause| pause.has_lapsed)) =>
             {
                 let inbox = adoption::Inbox { will: None, ..(**inbox).clone() };
                 let adopted = self.adopt_inbox(cx, &inbox, options, space)?;

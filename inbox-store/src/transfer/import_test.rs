@@ -295,9 +295,21 @@ async fn a_backup_brings_sessions_and_wills_to_another_node() {
 
 /// Returns a restored session that has 60 s left.
 fn paused(is_partial: bool) -> ImportedSession {
-    let pause = Some(crate::Pause { since: START.plus_secs(40), is_partial });
+    let pause = Some(crate::Pause { since: START.plus_secs(40), is_partial, has_lapsed: false });
     let paused = |state| ImportedState { is_restored: true, pause, detached_at: Some(START), ..state };
     ImportedSession { state: session().state.map(paused), ..session() }
+}
+
+#[tokio::test]
+async fn a_resumed_restore_brings_an_ended_session_back_only_if_it_may_have_expired() {
+    for (has_lapsed, queued) in [(false, 0), (true, 4)] {
+        let (node, mut session) = (Node::new(), paused(true));
+        node.store.import(session.clone()).await.unwrap();
+        node.store.attach(Attach { clean_start: true, ..attach("c", 0) }).await.unwrap();
+        session.state.iter_mut().flat_map(|state| &mut state.pause).for_each(|pause| pause.has_lapsed = has_lapsed);
+        node.store.import(session).await.unwrap();
+        assert_eq!(node.store.stats().queued_messages, queued);
+    }
 }
 
 #[tokio::test]

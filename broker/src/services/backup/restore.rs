@@ -68,6 +68,9 @@ struct Progress {
     /// Number that distinguishes the partial restores of a tenant, below [`SLOTS`].
     #[serde(default)]
     slot: u8,
+    /// Whether the restore has counted as abandoned before it went on.
+    #[serde(default)]
+    was_abandoned: bool,
     /// Names of the bridges that this partial restore adds, see [`waiting_bridges`].
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     bridges: BTreeSet<String>,
@@ -246,7 +249,9 @@ impl Backups {
 
     /// Lets all nodes know that a restore goes on.
     async fn note_restore(&self, progress: Progress) -> Result<(), AskError> {
-        let progress = Progress { active_millis: self.node.clock.wall().0, ..progress };
+        let now = self.node.clock.wall();
+        let was_abandoned = progress.was_abandoned || progress.is_abandoned(now);
+        let progress = Progress { active_millis: now.0, was_abandoned, ..progress };
         self.notes.set(&progress.name(), json!(progress)).await.map_err(not_agreed)
     }
 
@@ -278,9 +283,10 @@ impl Backups {
             self.in_free_slot(Progress {
                 run,
                 wanted,
-                active_millis: 0,
+                active_millis: self.node.clock.wall().0,
                 is_of_tenant,
                 slot: 0,
+                was_abandoned: false,
                 bridges,
                 deletions: None,
             })?
@@ -449,7 +455,8 @@ impl Backups {
             let asleep_for = state.detached_at.map_or(0, |at| backup.since(at));
             let may_pause =
                 (is_whole || progress.is_of_tenant) && self.host.log_format().writes() >= metadata_store::LOG_FORMAT;
-            state.pause = may_pause.then_some(Pause { since: now, is_partial: !is_whole });
+            state.pause =
+                may_pause.then_some(Pause { since: now, is_partial: !is_whole, has_lapsed: progress.was_abandoned });
             state.detached_at = Some(WallMs(now.0.saturating_sub(asleep_for)));
             // The will of a connection is outdated if its client has a newer one.
             let will = state.will.take().filter(|_| is_whole);
