@@ -260,6 +260,9 @@ fn a_backup_since_an_earlier_one_is_small_and_is_restored_with_it() -> io::Resul
     assert!(list.lines().any(|line| line.starts_with("tuesday") && line.contains("monday")), "{list}");
 
     let new = Node::start_default()?;
+    let piped = new.command(&["restore", "-"])?.stdin(fs::File::open(&tuesday)?).output()?;
+    assert!(String::from_utf8_lossy(&piped.stderr).contains("with \"monday\""), "{piped:?}");
+    guest(new.mqtt())?.disconnect()?;
     fs::rename(&monday, path("monday.old"))?;
     assert!(run(&new, &["restore", &tuesday])?.contains("3 retained messages"));
     let mut reader = guest(new.mqtt())?;

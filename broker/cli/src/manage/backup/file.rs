@@ -2,7 +2,7 @@
 
 use crate::{CliError, output};
 use backup_file::{Block, FileError, Head, Reader, Totals, records};
-use management::words::size;
+use management::words::{list, size};
 use std::fs::File;
 use std::io::{self, IsTerminal};
 use std::os::fd::AsFd;
@@ -88,6 +88,14 @@ pub(super) fn read_all(
     let failed = |error| unusable(path, &error);
     while let Some(block) = reader.read().map_err(failed)? {
         match &block {
+            Block::Head(Head { needs, .. }) if path == Path::new("-") && !needs.is_empty() => {
+                let names: Vec<_> = needs.iter().map(|needed| format!("{:?}", needed.name)).collect();
+                return Err(CliError::Backup(format!(
+                    "an incremental backup can't be read from standard input; put it in one directory with {}, and \
+                     name its file",
+                    list(&names)
+                )));
+            }
             Block::Head(first) => head.clone_from(first),
             Block::Records(block) => {
                 for record in records(block.clone()) {
