@@ -247,8 +247,8 @@ fn render(view: &ClientView) -> String {
                 fact(
                     name,
                     format!(
-                        "{per_second} messages/s; {} messages with {} since it connected",
-                        grouped(flow.messages),
+                        "{per_second} messages/s; {} with {} since it connected",
+                        count(flow.messages, "message"),
                         size(flow.bytes)
                     ),
                 );
@@ -259,12 +259,12 @@ fn render(view: &ClientView) -> String {
         }
     }
     if let Some(session) = &client.session {
-        let max = waiting_max.map_or_else(String::new, |max| format!(" of at most {}", grouped(max)));
+        let messages = match waiting_max {
+            Some(max) => format!("{} of at most {}", grouped(session.waiting_messages), count(*max, "message")),
+            None => count(session.waiting_messages, "message"),
+        };
         fact("session", format!("since {} UTC", moment(session.since_millis, now)));
-        fact(
-            "waiting",
-            format!("{}{max} messages, {}", grouped(session.waiting_messages), size(session.waiting_bytes)),
-        );
+        fact("waiting", format!("{messages}, {}", size(session.waiting_bytes)));
     }
     if let Some(will) = will {
         fact("will", format!("{}: {}", will.topic, will.payload));

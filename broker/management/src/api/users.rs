@@ -82,7 +82,7 @@ async fn change(management: Arc<Management>, caller: Caller, user: UserEdit) -> 
 async fn import(management: Arc<Management>, caller: Caller, users: Vec<UserEdit>) -> Result<Changed<Done>, Problem> {
     let count = users.len();
     let changed = management.commit(&caller, ask::ImportUsers(users)).await?;
-    audit!(management.gate, &caller, { count, }, "imported {count} users");
+    audit!(management.gate, &caller, { count, }, "imported {}", crate::words::count(count as u64, "user"));
     Ok(changed.with(Done { count }))
 }
 

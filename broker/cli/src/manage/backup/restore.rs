@@ -113,6 +113,7 @@ impl RestoreArgs {
         }
         end(&node, &run)?;
         all.bridges = sent.bridges;
+        all.balancers = added.as_ref().map_or(all.balancers, |added| added.balancers);
         if self.no_bridges {
             (all.sessions, all.messages) = (sent.sessions, sent.messages);
         }
