@@ -629,9 +629,14 @@ pub fn explain(code: ReasonCode, text: Option<&str>) -> String {
     }
     let number = code as u8;
     match text {
-        Some(text) => format!("{words} (0x{number:02X}): {}", text.escape_debug()),
+        Some(text) => format!("{words} (0x{number:02X}): {}", text.chars().map(printable).collect::<String>()),
         None => format!("{words} (0x{number:02X})"),
     }
+}
+
+/// Escapes a character that could disturb a terminal or a log.
+fn printable(c: char) -> String {
+    if matches!(c, '"' | '\'') { c.to_string() } else { c.escape_debug().to_string() }
 }
 
 fn hint(code: ReasonCode) -> &'static str {

@@ -186,7 +186,7 @@ async fn a_pause_between_two_messages_keeps_the_connection_alive() {
 #[test]
 fn reasons_are_words_and_numbers() {
     assert_eq!(explain(ReasonCode::NotAuthorized, None), "Not Authorized (0x87)");
-    assert_eq!(explain(ReasonCode::QuotaExceeded, Some("a\nb")), "Quota Exceeded (0x97): a\\nb");
+    assert_eq!(explain(ReasonCode::QuotaExceeded, Some("\"a\"\nb's")), "Quota Exceeded (0x97): \"a\"\\nb's");
     assert_eq!(name(&Packet::PingReq), "PINGREQ");
     assert_eq!(name(&Packet::PubAck(Ack::new(PacketId::MIN, ReasonCode::Success))), "PUBACK");
 }
