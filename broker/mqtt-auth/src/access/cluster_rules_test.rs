@@ -163,6 +163,14 @@ fn only_a_refused_connection_is_certain_for_the_user_of_a_jwt() {
 }
 
 #[test]
+fn a_certificate_provider_makes_nothing_certain_for_the_user_of_a_jwt() {
+    let mut access = open(Standing::NoList, Some(CLUSTER), None);
+    let certificates = Arc::new(Fixed(Standing::Listed(Rights::Node)));
+    access.providers.push((Certificate::NAME.to_owned(), certificates));
+    assert!(!access.explain(principal(Some("ann"), "c"), &Attempt::Publish(topic("a/y"), Q1, false)).is_certain);
+}
+
+#[test]
 fn the_origin_of_an_entry_costs_no_memory() {
     assert_eq!(size_of::<Entry>(), size_of::<(crate::pattern::Pattern, bool)>());
     assert_eq!(size_of::<FilterEntry>(), size_of::<(Filters, bool)>());

@@ -115,7 +115,8 @@ impl Access {
         if !has_list {
             notes.push("a JWT or an HTTP service can give this user other rules, which are unknown until it connects");
         }
-        match listed.or(has_certificates.then_some(Rights::Node)) {
+        match listed {
+            None if has_list && has_certificates => Ok(Some(Rights::Node)),
             None if has_list => Err("no authentication provider knows this user"),
             rights => Ok(rights),
         }
