@@ -244,8 +244,8 @@ impl Shard {
         }
     }
 
-    /// Removes a subscription, and returns whether the client still had it. If the session may have queued messages,
-    /// the subscription stays until [`Self::review_stored`] removes it together with them.
+    /// Removes a subscription, and returns whether the client still had it. That of a persistent session stays until
+    /// [`Self::review_stored`] removes it together with its messages, which can arrive at any moment.
     async fn withdraw(self: &Rc<Self>, me: SessionRef, filter: SubscriptionFilter) -> bool {
         let (answer, removed) = oneshot::channel();
         {
@@ -254,10 +254,7 @@ impl Shard {
             if !conn.session.is_connected() || !conn.subscriptions.filters.contains(&*text) {
                 return false;
             }
-            let is_empty = |id: &ClientKey| {
-                self.node.inbox.view(id, 0, 0).ok().flatten().is_some_and(|view| view.summary.messages == 0)
-            };
-            if conn.session.has_inbox() && conn.inbox().is_some_and(|(id, _)| !is_empty(&id)) {
+            if conn.session.has_inbox() {
                 return true;
             }
             if let Some(client) = conn.identity.claimed() {
@@ -265,7 +262,6 @@ impl Shard {
             }
             self.change_subscription(&mut conn, filter, None, answer);
         }
-        // If the store has failed, the review at the client's next connection tries again.
         drop(removed.await);
         true
     }
@@ -923,6 +919,7 @@ mod tests {
             assert_eq!(end.reason_code, ReasonCode::NotAuthorized);
 
             publish_all(&cluster, &["secret", "open"]).await;
+            resume_denied(&cluster).await;
             assert_eq!(cluster.connect(0, persistent(Version::V5, "device")).await.payload().await, "open");
         }
     }
