@@ -23,6 +23,8 @@ use std::time::{Duration, Instant};
 const NAMED_MAX: usize = 5;
 /// Size at which a request is sent. A single message may be larger.
 const PART_BYTES: usize = 1 << 20;
+/// Time after which a request is sent even without records, so that the restore does not count as abandoned.
+const REQUEST_EVERY: Duration = Duration::from_secs(10);
 /// Time for which a request is repeated if the node can't store its records, for example because the cluster elects a
 /// leader.
 const REPEAT_WITHIN: Duration = Duration::from_secs(60);
@@ -89,7 +91,7 @@ impl RestoreArgs {
         };
         // Whether the blocks can be sent without looking at their records.
         let mut is_copied = false;
-        let mut is_node_too_old = false;
+        let (mut is_node_too_old, mut requested) = (false, Instant::now());
         let (_, mut all) = read_all(&self.file, "restored", |block| {
             match block {
                 Block::Head(head) => {
@@ -106,7 +108,11 @@ impl RestoreArgs {
                 }
                 Block::Same(_) | Block::Totals(_) => {}
             }
-            if part.len() < PART_BYTES { Ok(()) } else { send(&run, std::mem::take(&mut part)) }
+            if part.len() < PART_BYTES && requested.elapsed() < REQUEST_EVERY {
+                return Ok(());
+            }
+            requested = Instant::now();
+            send(&run, std::mem::take(&mut part))
         })?;
         if !part.is_empty() {
             send(&run, part)?;
