@@ -78,13 +78,16 @@ impl InboxCoproc {
 
 impl InboxHandle {
     /// Sets the listener for the events of this node. Only the first call has an effect. Earlier events are lost,
-    /// except for due wills, which are reported again.
+    /// except for due wills, ended sessions and imports, which are reported again.
     pub fn listen(&self, listener: Arc<dyn InboxListener>) {
         if self.shared.listener.set(listener).is_err() {
             tracing::warn!(
                 "a second listener for events of persistent sessions was set and is ignored; this is a bug in the broker"
             );
         }
+        // A node without a cluster leads before it listens.
+        let adopted = self.shared.state.lock().adopted_notice();
+        self.shared.tell(adopted.into_iter().collect());
         self.shared.wake.notify_one();
     }
 }

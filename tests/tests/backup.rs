@@ -974,6 +974,21 @@ fn the_jobs_of_a_member_that_is_denied_during_a_partial_restore_go_to_a_member_t
 }
 
 #[test]
+fn the_sessions_of_an_interrupted_restore_get_their_routes_after_a_restart() -> io::Result<()> {
+    let (backup, mut node) = (backup_with_jobs()?, Node::start_default()?);
+    let mut restore = node.command(&["restore", "-", "--only", "sessions"])?.stdin(Stdio::piped()).spawn()?;
+    let mut input = restore.stdin.take().ok_or(io::ErrorKind::BrokenPipe)?;
+    input.write_all(&backup[..backup.len() / 2])?;
+    // The route would follow a second later.
+    wait_until("a subscription is restored", LIMIT, || Ok(node.run(&["client", "first"])?.1.contains("jobs/#")))?;
+    node.daemon().kill()?;
+    drop(input);
+    assert!(!restore.wait()?.success());
+    node.restart()?;
+    wait_until("the member has a route", LIMIT, || Ok(node.metric("hermod_routes")? == 1.0))
+}
+
+#[test]
 fn a_partial_restore_outlasts_another_one_of_its_tenant() -> io::Result<()> {
     let node = Node::start_default()?;
     run(&node, &["backup", "create", "empty"])?;

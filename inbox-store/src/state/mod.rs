@@ -349,10 +349,13 @@ impl State {
             ended.tell_at = WallMs(0);
             self.timers.insert((WallMs(0), Timer::Ended(incarnation)));
         }
-        if leads && self.adopted {
-            self.notices.push(Notice::Adopted);
-        }
+        self.notices.extend(self.adopted_notice());
         self.woken = true;
+    }
+
+    /// Returns the notice that makes a new leader search for the missing routes of imported sessions.
+    pub(crate) fn adopted_notice(&self) -> Option<Notice> {
+        (self.leads() && self.adopted).then_some(Notice::Adopted)
     }
 
     pub(crate) fn leads(&self) -> bool {
