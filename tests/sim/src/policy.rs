@@ -184,6 +184,14 @@ impl Policy {
             let liveness = if *stopped { Liveness::Left(since) } else { Liveness::Dead(since) };
             nodes.entry(*id).or_insert_with(|| NodeView { liveness, ..NodeView::unknown(*run) });
         }
+        // As in the broker, a dead node counts as replaced while another one answers at its address.
+        let live = members.nodes.iter().filter(|(_, member)| member.state.is_live());
+        let taken: Vec<_> = live.map(|(id, _)| NodeDisk::place_of(*id)).collect();
+        for (_, node) in nodes.iter_mut().filter(|(id, _)| taken.contains(&NodeDisk::place_of(**id))) {
+            if let Liveness::Dead(since) | Liveness::Left(since) = node.liveness {
+                node.liveness = Liveness::Removed(since);
+            }
+        }
         let surveys = self.balancing.recent_surveys();
         let joined = match *self.cluster.joined().borrow() {
             Joined::Alone => balance::Joined::Alone,
