@@ -84,6 +84,7 @@ impl Step {
     /// Returns whether the nodes must accept JWTs that name a tenant.
     pub(super) fn needs_jwts(&self) -> bool {
         self.kind.name == "deny-worker" && !self.is("jobs", "live")
+            || self.kind.name == "restore-sessions" && self.is("of", "denied-member")
     }
 
     /// Returns whether the nodes must ask an HTTP service.
@@ -183,7 +184,7 @@ pub(super) static KINDS: &[Kind] = &[
         "restore-sessions",
         Disasters,
         disasters::restore_sessions,
-        &[("of", &["clients", "group", "survivors"]), HOW],
+        &[("of", &["clients", "group", "denied-member", "survivors"]), HOW],
     ),
     action(
         "restore-cluster",

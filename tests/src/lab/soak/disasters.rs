@@ -52,6 +52,9 @@ pub(super) fn restore_sessions(site: &mut Site<'_>) -> io::Result<()> {
     if site.step.is("of", "group") {
         return groups::restore_left_jobs(site);
     }
+    if site.step.is("of", "denied-member") {
+        return groups::deny_during_restore(site);
+    }
     if site.step.is("of", "survivors") {
         return site.without_fault(revivals::restore_from_survivors);
     }

@@ -9,7 +9,7 @@ use super::faults::FaultKind;
 use super::names::sign;
 use super::revivals::Lagging;
 use super::site::{Site, TIMEOUT};
-use super::tenants::{add_user, login, request};
+use super::tenants::{add_user, ask, begin_restore, login, request};
 use crate::Client;
 use crate::lab::findings::Breach;
 use crate::wire::{self, AckKind, Connect, Incoming, Level};
@@ -479,4 +479,34 @@ pub(super) fn restore_left_jobs(site: &mut Site<'_>) -> io::Result<()> {
     site.carry_out(&["restore", &file, "--tenant", &group.tenant], &[])?;
     site.insist(&["tenant", "unset", &group.tenant, "Enabled"])?;
     group.collect(site, &[WORKER], |_, _| Ok(Vec::new()))
+}
+
+/// Connects a restored member that may not receive its jobs, while a restore is unfinished and the worker is still
+/// missing. The worker must get them all.
+pub(super) fn deny_during_restore(site: &mut Site<'_>) -> io::Result<()> {
+    const MEMBERS: &[&str] = &[DENIED[0], WORKER];
+    let file = site.fresh_file();
+    let group = site.without_fault(|site| {
+        let group = Group::without_worker(site, Group::connect_before_denial)?;
+        group.queue(site, 30)?;
+        group.add_member(site, 2, Group::connect_worker)?;
+        let tenant = group.tenant.as_str();
+        site.insist(&["backup", "create", &file, "--tenant", tenant])?;
+        site.insist(&["tenant", "delete", tenant, "--yes"])?;
+        let unfinished = begin_restore(site, tenant)?;
+        site.insist(&["restore", &file, "--tenant", tenant, "--only", &format!("sessions:{}", DENIED[0])])?;
+        site.insist(&["tenant", "unset", tenant, "Enabled"])?;
+        group.retry(site, |group, mqtt, _| {
+            let member = group.connect_denied(mqtt, DENIED[0])?;
+            thread::sleep(IDLE);
+            member.disconnect()
+        })?;
+        site.insist(&["restore", &file, "--tenant", tenant])?;
+        site.until(TIMEOUT, |site| {
+            let end = ask(site, format!("POST {unfinished}/end"), json!({}))?;
+            Ok((end["isUnfinished"] == true).then(|| "the restore does not end".to_owned()))
+        })?;
+        Ok(group)
+    })?;
+    group.collect(site, MEMBERS, |group, mqtt| Ok(vec![group.connect_denied(mqtt, DENIED[0])?]))
 }

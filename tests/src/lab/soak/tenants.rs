@@ -78,10 +78,14 @@ pub(super) fn export_delete_restore(site: &mut Site<'_>) -> io::Result<()> {
     let ids = site.without_fault(fill)?;
     let file = site.fresh_file();
     site.insist(&["backup", "create", &file, "--tenant", MOVED])?;
-    let begun = site.step.is("deleted", "in-restore").then(|| site.without_fault(begin_restore)).transpose()?;
+    let begun = site
+        .step
+        .is("deleted", "in-restore")
+        .then(|| site.without_fault(|site| begin_restore(site, MOVED)))
+        .transpose()?;
     site.carry_out_as("delete", &delete, &is_absent)?;
-    if let Some(next_part) = begun {
-        site.without_fault(|site| check_stopped(site, next_part))?;
+    if let Some(path) = begun {
+        site.without_fault(|site| check_stopped(site, format!("PUT {path}")))?;
     }
     site.carry_out_as("restore", &["restore", &file, "--tenant", MOVED], &[])?;
     site.without_fault(|site| {
@@ -102,11 +106,11 @@ pub(super) fn export_delete_restore(site: &mut Site<'_>) -> io::Result<()> {
     })
 }
 
-/// Begins a restore of the moved tenant, and returns the request for its next part.
-fn begin_restore(site: &mut Site<'_>) -> io::Result<String> {
-    let wanted = json!({"backup": site.fresh_name(), "atMillis": 1, "only": [format!("tenant:{MOVED}")]});
+/// Begins a restore of a tenant, and returns its path in the API.
+pub(super) fn begin_restore(site: &mut Site<'_>, tenant: &str) -> io::Result<String> {
+    let wanted = json!({"backup": site.fresh_name(), "atMillis": 1, "only": [format!("tenant:{tenant}")]});
     let begun = ask(site, "POST /api/v1/restore".to_owned(), wanted)?;
-    Ok(format!("PUT /api/v1/restore/{}", begun["run"].as_str().unwrap_or_default()))
+    Ok(format!("/api/v1/restore/{}", begun["run"].as_str().unwrap_or_default()))
 }
 
 /// Checks that a restore gets no further after the deletion of its tenant (P13).
