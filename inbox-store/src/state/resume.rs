@@ -51,6 +51,16 @@ impl State {
         Ok(reply::detached_runs(count, last.checked_add(1)))
     }
 
+    /// Keeps an existing session from expiring, unless it is paused already or ends with its connection.
+    pub(super) fn pause_expiry(&mut self, incarnation: u64, pause: Pause, space: &mut dyn KvSpace) {
+        let Some(inbox) = self.inboxes.get_mut(&incarnation).filter(|it| it.record.expiry_secs > 0) else { return };
+        if let Some(at) = inbox.record.expires_at() {
+            self.timers.remove(&(at, Timer::Expire(incarnation)));
+        }
+        inbox.record.pause.get_or_insert(pause);
+        inbox.save_record(space);
+    }
+
     /// Lets up to `max` sessions expire again that the partial restore of a tenant has paused, or a full restore. Each
     /// gets the time that it had left. Begins with the session number `from`.
     pub(super) fn resume_expiry(

@@ -339,6 +339,18 @@ async fn a_restored_session_keeps_its_remaining_time_until_the_restore_ends() {
 }
 
 #[tokio::test]
+async fn a_full_restore_pauses_the_expiry_of_a_session_that_it_merges() {
+    let (node, connect) = (Node::new(), || Attach { owner: "ann".into(), ..attach("c", 60) });
+    let version = node.attach(connect()).await;
+    node.detach("c", version, inbox_api::WillFate::Discard).await;
+    node.store.import(ImportedSession { number: version.incarnation + 1, ..paused(false) }).await.unwrap();
+    node.pass(Duration::from_secs(1_000));
+    node.store.end_restore(600).await.unwrap();
+    assert!(node.store.attach(connect()).await.unwrap().session_present);
+    assert_eq!(node.store.stats().queued_messages, 4);
+}
+
+#[tokio::test]
 async fn only_the_end_of_its_own_partial_restore_lets_a_session_expire() {
     let node = Node::new();
     for (number, name) in (1..).zip(["in time", "late"]) {
