@@ -208,8 +208,8 @@ pub(crate) enum Command {
     },
     /// Lets up to `max` paused sessions expire again, from the session number `from` on.
     ResumeExpiry {
-        /// Tenant of a partial restore, or `None` for a full one.
-        tenant: Option<TenantId>,
+        /// Tenant and slot of a partial restore, or `None` for a full one.
+        partial: Option<(TenantId, u8)>,
         from: u64,
         max: u64,
     },
@@ -540,10 +540,13 @@ pub(crate) fn defer_wills(secs: u32, from: u64, max: u64) -> Bytes {
     out.into()
 }
 
-pub(crate) fn resume_expiry(tenant: Option<&TenantId>, from: u64, max: u64) -> Bytes {
+pub(crate) fn resume_expiry(partial: Option<(&TenantId, u8)>, from: u64, max: u64) -> Bytes {
     let mut out = begin(RESUME_EXPIRY, 24);
     [from, max].into_iter().for_each(|number| put_varint(&mut out, number));
-    tenant.into_iter().for_each(|tenant| put_prefixed(&mut out, tenant.as_str().as_bytes()));
+    if let Some((tenant, slot)) = partial {
+        put_prefixed(&mut out, tenant.as_str().as_bytes());
+        out.put_u8(slot);
+    }
     out.into()
 }
 
@@ -710,7 +713,7 @@ impl Command {
             RESUME_EXPIRY => Self::ResumeExpiry {
                 from: r.varint()?,
                 max: r.varint()?,
-                tenant: (!r.is_empty()).then(|| tenant_id(r.prefixed()?)).transpose()?,
+                partial: if r.is_empty() { None } else { Some((tenant_id(r.prefixed()?)?, r.u8()?)) },
             },
             EXPIRE => Self::Expire { incarnations: read_list(&mut r, Reader::varint)? },
             DISCARD => Self::Discard { version: read_version(&mut r)?, seqs: read_list(&mut r, Reader::varint)? },

@@ -413,9 +413,9 @@ impl SessionRange {
         self.resume_expiry(None).await
     }
 
-    pub(crate) async fn resume_expiry(&self, tenant: Option<&TenantId>) -> Result<(), InboxError> {
+    pub(crate) async fn resume_expiry(&self, partial: Option<(&TenantId, u8)>) -> Result<(), InboxError> {
         if self.range.may_write(command::RESTORE_END_FORMAT) {
-            self.in_steps(|from| command::resume_expiry(tenant, from, RESUMED_AT_ONCE)).await?;
+            self.in_steps(|from| command::resume_expiry(partial, from, RESUMED_AT_ONCE)).await?;
         }
         Ok(())
     }

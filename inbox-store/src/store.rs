@@ -555,13 +555,13 @@ impl InboxStore {
         self.dispatch((), end).await
     }
 
-    /// Like [`Self::end_restore`], after a partial restore, which adds no wills and sessions of only one tenant.
+    /// Like [`Self::end_restore`], after a partial restore, which adds no wills. See [`crate::Pause::slot`].
     ///
     /// # Errors
     /// When a Raft group refuses the change or does not answer.
-    pub async fn end_partial_restore(&self, tenant: &TenantId) -> Result<(), InboxError> {
+    pub async fn end_partial_restore(&self, tenant: &TenantId, slot: u8) -> Result<(), InboxError> {
         let end = |()| {
-            let ended = join_all(self.ranges().all().iter().map(|range| range.resume_expiry(Some(tenant))));
+            let ended = join_all(self.ranges().all().iter().map(|range| range.resume_expiry(Some((tenant, slot)))));
             async { ended.await.into_iter().collect::<Result<(), InboxError>>() }
         };
         self.dispatch((), end).await

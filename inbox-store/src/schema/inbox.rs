@@ -71,9 +71,9 @@ pub(crate) struct Rollback {
 pub struct Pause {
     /// Time from which the session does not age.
     pub since: WallMs,
-    /// Whether [`crate::InboxStore::end_partial_restore`] ends the pause, instead of
-    /// [`crate::InboxStore::end_restore`]. Both kinds of restore can run at once.
-    pub is_partial: bool,
+    /// Number that distinguishes the partial restores of a tenant, or `None` for a full restore. Each restore ends only
+    /// its own pauses.
+    pub slot: Option<u8>,
     /// Whether the restore has let its sessions expire during an interruption. Only then does it bring back a session
     /// that has ended since it was restored. Otherwise, that session was ended on purpose, and has passed its jobs on.
     pub has_lapsed: bool,
@@ -82,11 +82,11 @@ pub struct Pause {
 impl Pause {
     pub(crate) fn encode_to(self, out: &mut impl BufMut) {
         put_varint(out, self.since.0);
-        out.put_slice(&[self.is_partial.into(), self.has_lapsed.into()]);
+        out.put_slice(&[self.slot.map_or(0, |slot| slot.saturating_add(1)), self.has_lapsed.into()]);
     }
 
     pub(crate) fn decode(r: &mut Reader) -> Result<Self, WireError> {
-        Ok(Self { since: WallMs(r.varint()?), is_partial: r.u8()? != 0, has_lapsed: r.u8()? != 0 })
+        Ok(Self { since: WallMs(r.varint()?), slot: r.u8()?.checked_sub(1), has_lapsed: r.u8()? != 0 })
     }
 }
 
@@ -311,7 +311,7 @@ mod tests {
             (attached, node, run, at) in any::<(bool, u64, u64, u64)>(),
             expiry_secs in any::<u32>(),
             (will_delay, since, hands_on, was_chosen) in any::<(Option<u32>, u64, bool, bool)>(),
-            pause in any::<Option<(u64, bool, bool)>>(),
+            pause in prop::option::of((any::<u64>(), prop::option::of(0..9u8), any::<bool>())),
             rollback in any::<Option<(u64, u64, u64, u64, u8)>>(),
             withdrawn_at in any::<Option<u64>>(),
         ) -> InboxRecord {
@@ -331,7 +331,7 @@ mod tests {
                 since,
                 hands_on,
                 was_chosen,
-                pause: pause.map(|(at, is_partial, has_lapsed)| Pause { since: WallMs(at), is_partial, has_lapsed }),
+                pause: pause.map(|(at, slot, has_lapsed)| Pause { since: WallMs(at), slot, has_lapsed }),
                 rollback: rollback.map(|(recovered_at, start, end, forgotten_upto, unanswered)| {
                     Box::new(Rollback { recovered_at, unfreed: start..end, forgotten_upto, unanswered })
                 }),

@@ -205,7 +205,7 @@ impl State {
                 tracing::warn!(%client, "did not import the session of client {client} from the joined cluster: in this cluster, the client id belongs to another user");
             }
             // A full restore keeps the client out.
-            if let Some(pause) = from.pause.filter(|pause| !pause.is_partial) {
+            if let Some(pause) = from.pause.filter(|pause| pause.slot.is_none()) {
                 self.pause_expiry(target, pause, space);
             }
             // Publish a will that was waiting for its delay. A will whose connection was still open is dropped, because

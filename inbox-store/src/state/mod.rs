@@ -247,8 +247,8 @@ impl State {
                 self.detach_runs(cx, current, (from, max), fate, space)
             }
             Command::Resume { current, secs, from, max } => self.resume(cx, current, secs, (from, max), space),
-            Command::ResumeExpiry { tenant, from, max } => {
-                Ok(self.resume_expiry(cx, tenant.as_ref(), (from, max), space))
+            Command::ResumeExpiry { partial, from, max } => {
+                Ok(self.resume_expiry(cx, partial.as_ref().map(|(tenant, slot)| (tenant, *slot)), (from, max), space))
             }
             Command::Expire { incarnations } => self.expire(cx, &incarnations, space),
             Command::Discard { version, seqs } => self.discard(cx, version, &seqs, space),

@@ -61,19 +61,17 @@ impl State {
         inbox.save_record(space);
     }
 
-    /// Lets up to `max` sessions expire again that the partial restore of a tenant has paused, or a full restore. Each
+    /// Lets up to `max` sessions expire again that the restore in a tenant's slot has paused, or a full restore. Each
     /// gets the time that it had left. Begins with the session number `from`.
     pub(super) fn resume_expiry(
         &mut self,
         cx: &ApplyCx,
-        tenant: Option<&TenantId>,
+        partial: Option<(&TenantId, u8)>,
         (from, max): (u64, u64),
         space: &mut dyn KvSpace,
     ) -> Bytes {
-        let paused = self.inboxes.range_mut(from..).filter(|(_, inbox)| match (inbox.record.pause, tenant) {
-            (Some(Pause { is_partial: true, .. }), Some(tenant)) => inbox.id.tenant == *tenant,
-            (Some(Pause { is_partial: false, .. }), None) => true,
-            _ => false,
+        let paused = self.inboxes.range_mut(from..).filter(|(_, inbox)| {
+            inbox.record.pause.is_some_and(|pause| pause.slot.map(|slot| (&inbox.id.tenant, slot)) == partial)
         });
         let mut resumed = Vec::new();
         for (&incarnation, inbox) in paused.take(usize::try_from(max).unwrap_or(usize::MAX)) {

@@ -295,7 +295,7 @@ async fn a_backup_brings_sessions_and_wills_to_another_node() {
 
 /// Returns a restored session that has 60 s left.
 fn paused(is_partial: bool) -> ImportedSession {
-    let pause = Some(crate::Pause { since: START.plus_secs(40), is_partial, has_lapsed: false });
+    let pause = Some(crate::Pause { since: START.plus_secs(40), slot: is_partial.then_some(0), has_lapsed: false });
     let paused = |state| ImportedState { is_restored: true, pause, detached_at: Some(START), ..state };
     ImportedSession { state: session().state.map(paused), ..session() }
 }
@@ -327,7 +327,7 @@ async fn a_restored_session_keeps_its_remaining_time_until_the_restore_ends() {
         node.store.import(ImportedSession { inbox: inbox(name), number, ..paused(false) }).await.unwrap();
     }
     let node = node.restarted();
-    node.store.end_partial_restore(&inbox("late").tenant).await.unwrap();
+    node.store.end_partial_restore(&inbox("late").tenant, 0).await.unwrap();
     node.pass(Duration::from_secs(1_000));
     node.store.end_restore(600).await.unwrap();
     node.pass(Duration::from_secs(59));
@@ -356,10 +356,11 @@ async fn only_the_end_of_its_own_partial_restore_lets_a_session_expire() {
     for (number, name) in (1..).zip(["in time", "late"]) {
         node.store.import(ImportedSession { inbox: inbox(name), number, ..paused(true) }).await.unwrap();
     }
-    node.store.end_partial_restore(&base_types::TenantId::new("other").unwrap()).await.unwrap();
+    node.store.end_partial_restore(&base_types::TenantId::new("other").unwrap(), 0).await.unwrap();
+    node.store.end_partial_restore(&inbox("late").tenant, 1).await.unwrap();
     node.store.end_restore(600).await.unwrap();
     node.pass(Duration::from_secs(1_000));
-    node.store.end_partial_restore(&inbox("late").tenant).await.unwrap();
+    node.store.end_partial_restore(&inbox("late").tenant, 0).await.unwrap();
     assert!(node.store.attach(attach("in time", 100)).await.unwrap().session_present);
     node.pass(Duration::from_secs(60));
     eventually(|| (node.store.stats().expired_sessions == 1).then_some(())).await;

@@ -122,7 +122,7 @@ impl Progress {
     /// Lets the sessions that this partial restore has added expire.
     async fn resume_expiry(&self, node: &Node) -> Result<(), InboxError> {
         let Ok(tenant) = TenantId::new(self.tenant()) else { return Ok(()) };
-        node.inbox.end_partial_restore(&tenant).await
+        node.inbox.end_partial_restore(&tenant, self.slot).await
     }
 
     /// Returns whether the restore fills an empty cluster.
@@ -455,8 +455,11 @@ impl Backups {
             let asleep_for = state.detached_at.map_or(0, |at| backup.since(at));
             let may_pause =
                 (is_whole || progress.is_of_tenant) && self.host.log_format().writes() >= metadata_store::LOG_FORMAT;
-            state.pause =
-                may_pause.then_some(Pause { since: now, is_partial: !is_whole, has_lapsed: progress.was_abandoned });
+            state.pause = may_pause.then_some(Pause {
+                since: now,
+                slot: (!is_whole).then_some(progress.slot),
+                has_lapsed: progress.was_abandoned,
+            });
             state.detached_at = Some(WallMs(now.0.saturating_sub(asleep_for)));
             // The will of a connection is outdated if its client has a newer one.
             let will = state.will.take().filter(|_| is_whole);
