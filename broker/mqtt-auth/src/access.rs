@@ -418,12 +418,16 @@ impl Access {
     /// Asks the providers in their order, from the index `first` on. If that is not 0, an earlier provider has
     /// determined the username, see [`Answer::Named`].
     async fn ask(&self, info: &ConnectInfo, first: usize) -> Decision {
-        let (mut why, mut of_other_key) = (None, None);
+        let (mut why, mut of_other_key, mut unknown_token) = (None, None, None);
         for (index, (_, provider)) in self.providers.iter().enumerate().skip(first) {
             if of_other_key.is_some() && !provider.checks_signatures() {
                 break;
             }
             match provider.login(info).await {
+                // A client with a JWT wants to log in, even without a username.
+                Answer::NotMine(Some(reason)) if provider.checks_signatures() => {
+                    unknown_token = unknown_token.or(Some(reason))
+                }
                 Answer::NotMine(reason) => why = why.or(reason),
                 Answer::Named(user) => {
                     let named = ConnectInfo { username: Some(user.as_bytestring().clone()), ..info.clone() };
@@ -440,7 +444,7 @@ impl Access {
                 Answer::Accept(grant) => return self.accept(grant, index, info),
             }
         }
-        if let Some(refusal) = of_other_key {
+        if let Some(refusal) = of_other_key.or(unknown_token.map(Refusal::Invalid)) {
             return Decision::Refuse(refusal);
         }
         let has_name = !self.providers.is_empty() && login_name(info).is_some();

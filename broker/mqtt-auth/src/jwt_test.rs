@@ -95,6 +95,16 @@ async fn a_token_says_who_the_client_is_and_for_how_long() {
 }
 
 #[tokio::test]
+async fn a_token_that_no_provider_knows_is_refused_also_without_a_username() {
+    let (jwt, _file) = jwt(json!({"issuer": "id"}), SECRET);
+    let config = AccessConfig { anonymous: crate::Anonymous::Always, ..AccessConfig::default() };
+    let access = Access::open(config).unwrap().with_providers([Arc::new(jwt) as _]);
+    let foreign = ConnectInfo { username: None, ..info(&with_secret(&json!({"sub": "ann", "iss": "other"}))) };
+    assert!(matches!(access.login(&foreign).await, Decision::Refuse(Refusal::Invalid(_))));
+    assert!(matches!(access.login(&ConnectInfo { password: None, ..foreign }).await, Decision::Accept(..)));
+}
+
+#[tokio::test]
 async fn a_wrong_token_is_refused_with_its_reason() {
     let options = json!({"issuer": "id", "audience": "mqtt", "claims": {"dev": "%c"}});
     let (jwt, _file) = jwt(options, SECRET);
