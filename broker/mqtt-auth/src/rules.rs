@@ -92,8 +92,9 @@ impl Rules {
     pub(crate) fn connecting(&self, client: &str, user: Option<&str>) -> Option<(bool, u32)> {
         match &self.0 {
             Kind::List(rules) => rules.connecting(client, user),
+            Kind::DynamicSecurity(file) => file.refuses(client, user?).then_some((false, 0)),
             // Other formats have no rules about connecting.
-            Kind::AclFile(_) | Kind::DynamicSecurity(_) | Kind::Token(_) => None,
+            Kind::AclFile(_) | Kind::Token(_) => None,
         }
     }
 

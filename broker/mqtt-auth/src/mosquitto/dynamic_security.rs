@@ -243,6 +243,11 @@ impl DynamicSecurity {
         self.0.users.get(user).is_some_and(|user| user.is_disabled)
     }
 
+    /// Returns whether the file keeps a user out, whichever provider has authenticated it.
+    pub(crate) fn refuses(&self, client: &str, user: &str) -> bool {
+        self.has(user) && (self.is_disabled(user) || !self.may_use(user, client))
+    }
+
     /// Returns whether the file has a group for clients without a user name.
     pub(crate) fn has_anonymous(&self) -> bool {
         !self.0.anonymous.is_empty()
@@ -416,6 +421,14 @@ mod tests {
         assert!(file.has("eve") && file.hash("eve").is_none() && file.hash_near("eve").is_some());
         assert!(file.may_use("ann", "c1") && !file.may_use("ann", "c2") && file.may_use("bob", "c2"));
         assert!(file.is_disabled("bob") && !file.is_disabled("ann") && file.has_anonymous());
+    }
+
+    #[test]
+    fn a_user_may_not_connect_while_disabled_or_with_another_client_id() {
+        let rules = crate::Rules::from(DynamicSecurity::parse(FILE).unwrap());
+        let logins = [("c1", "ann"), ("c2", "ann"), ("c1", "bob"), ("c1", "stranger")];
+        let is_refused = logins.map(|(client, user)| rules.connecting(client, Some(user)).is_some_and(|it| !it.0));
+        assert_eq!(is_refused, [false, true, true, false]);
     }
 
     #[test]
