@@ -129,13 +129,14 @@ pub(crate) fn entry(allow: bool, topic: &str, client: &str, user: Option<&str>) 
     Some(Entry::new(allow, pattern))
 }
 
-/// Returns the [`entry`] for each way to read a topic filter. In `caf%c3%a9`, `%c` may be a placeholder or the start of
+/// Returns the `entry` for each way to read a topic filter. In `caf%c3%a9`, `%c` may be a placeholder or the start of
 /// a percent-encoded byte, so a rule that denies applies to both.
 pub(crate) fn readings(
     allow: bool,
     topic: &str,
     client: &str,
     user: Option<&str>,
+    entry: fn(bool, &str, &str, Option<&str>) -> Option<Entry>,
 ) -> impl Iterator<Item = Entry> + use<> {
     // No topic filter or inserted name contains a null character, so it can stand in for a literal `%`.
     let mut masked = topic.to_owned();

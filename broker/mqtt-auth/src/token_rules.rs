@@ -3,7 +3,7 @@
 use crate::RuleText;
 use crate::pattern::{Pattern, substitute};
 use crate::permissions::{Compiled, Entry, FilterEntry, Filters, Kinds};
-use crate::rule::readings;
+use crate::rule::{entry, readings};
 use base_types::{QoS, TopicFilter};
 use serde_json::Value;
 
@@ -85,7 +85,7 @@ impl TokenRules {
     pub(crate) fn compile(&self, client: &str, user: Option<&str>) -> Compiled {
         let mut compiled = Compiled { subscribe: Some(Vec::new()), ..Compiled::default() };
         let entries = self.rules.iter().zip(1..).flat_map(|(rule, number)| {
-            readings(rule.allow, &rule.topic, client, user).map(move |entry| (rule, number, entry))
+            readings(rule.allow, &rule.topic, client, user, entry).map(move |entry| (rule, number, entry))
         });
         for (rule, number, Entry { allow, pattern, .. }) in entries {
             let exact = match &pattern {

@@ -4,6 +4,7 @@ use super::named_entry;
 use crate::accounts::Accounts;
 use crate::pattern::Pattern;
 use crate::permissions::{Compiled, Entry, FilterEntry, Filters};
+use crate::rule::readings;
 use base_types::TopicFilter;
 use serde::{Deserialize, Deserializer, de::Error};
 use std::cmp::Reverse;
@@ -265,7 +266,7 @@ impl DynamicSecurity {
         };
         let entries = |kind: AclKind, by_default: bool| -> Vec<Entry> {
             let acls = roles.iter().flat_map(|role| &role.acls).filter(|acl| acl.kind == kind);
-            let entries = acls.filter_map(|acl| named_entry(acl.allow, &acl.topic, client, user));
+            let entries = acls.flat_map(|acl| readings(acl.allow, &acl.topic, client, user, named_entry));
             let by_default = by_default.then(|| [Entry::new(false, control()), Entry::allow_all()]);
             entries.chain(by_default.into_iter().flatten()).collect()
         };
@@ -273,7 +274,7 @@ impl DynamicSecurity {
             let of = |kind| role.acls.iter().filter(move |acl| acl.kind == kind);
             let literals =
                 of(literal).map(|acl| FilterEntry::new(acl.allow, Filters::Literally(acl.topic.as_str().into())));
-            let patterns = of(pattern).filter_map(|acl| named_entry(acl.allow, &acl.topic, client, user));
+            let patterns = of(pattern).flat_map(|acl| readings(acl.allow, &acl.topic, client, user, named_entry));
             literals.chain(patterns.map(|it| FilterEntry::new(it.allow, Filters::WithinLevels(it.pattern)))).collect()
         };
         let (mut subscribe, mut unsubscribe) = (Vec::new(), Vec::new());
@@ -395,6 +396,13 @@ mod tests {
         for allowed in ["$oshare/g/a", "$share/stream:s/a", "$share/stream:s/plain/open", "$share/g/plain/a"] {
             assert!(subscribes(&user, allowed), "{allowed}");
         }
+    }
+
+    #[test]
+    fn a_deny_rule_applies_to_a_percent_encoded_topic() {
+        let file = DynamicSecurity::parse(&FILE.replace("\"a/b\"", "\"a/caf%c3%a9\"")).unwrap();
+        let ann = Permissions::ruled(1, true, file.compile("c1", Some("ann")));
+        assert!(!publishes(&ann, "a/caf%c3%a9") && publishes(&ann, "a/b"));
     }
 
     #[test]
