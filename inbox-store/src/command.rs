@@ -92,6 +92,8 @@ const BEGIN_UNSUBSCRIBE: u8 = 37;
 const TRIM: u8 = 38;
 /// Needs [`GROUPS_FORMAT`].
 const CHOOSE_FOR_WILL: u8 = 39;
+/// [`COMMIT`] that begins with [`Commit::set_aside`]. Needs [`GROUPS_FORMAT`].
+const COMMIT_SETTING_ASIDE: u8 = 40;
 
 /// First format version of the Raft log with [`DEFER_WILLS`] and [`RESUME_EXPIRY`].
 pub(crate) const RESTORE_END_FORMAT: u32 = 5;
@@ -484,7 +486,10 @@ fn with_filters(kind: u8, version: SessionVersion, filters: &[SubscriptionFilter
 /// in the order of the calls.
 pub(crate) fn commit(version: SessionVersion, mark: u64, commit: &Commit) -> Bytes {
     let capacity = 40 + 5 * (commit.done.len() + commit.received.len()) + 3 * commit.released_inbound.len();
-    let mut out = begin(COMMIT, capacity);
+    let mut out = begin(if commit.set_aside.is_empty() { COMMIT } else { COMMIT_SETTING_ASIDE }, capacity);
+    if !commit.set_aside.is_empty() {
+        put_numbers(&mut out, commit.set_aside.iter().copied());
+    }
     put_version(&mut out, version);
     put_varint(&mut out, mark);
     put_numbers(&mut out, commit.done.iter().copied());
@@ -503,7 +508,9 @@ pub(crate) fn commit(version: SessionVersion, mark: u64, commit: &Commit) -> Byt
     out.into()
 }
 
-fn read_commit(r: &mut Reader) -> Result<Commit, WireError> {
+fn read_commit(r: &mut Reader, sets_aside: bool) -> Result<Command, WireError> {
+    let set_aside = if sets_aside { read_list(r, Reader::varint)? } else { Vec::new() };
+    let (version, mark) = (read_version(r)?, r.varint()?);
     let (done, received) = (read_list(r, Reader::varint)?, read_list(r, Reader::varint)?);
     let sent_upto = Some(r.varint()?).filter(|&upto| upto > 0);
     let released_inbound = read_list(r, read_packet_id)?;
@@ -515,7 +522,8 @@ fn read_commit(r: &mut Reader) -> Result<Commit, WireError> {
         (step, ..) => (step, 0..0),
     };
     let freeing = step.map(|upto| if upto == 0 { Freeing::Asked } else { Freeing::Upto(upto) });
-    Ok(Commit { done, received, sent_upto, released_inbound, freeing, unfreed })
+    let commit = Commit { done, received, sent_upto, released_inbound, freeing, unfreed, set_aside };
+    Ok(Command::Commit { version, mark, commit })
 }
 
 pub(crate) fn detach_runs(current: NodeRun, from: u64, max: u64, defer_secs: Option<u32>) -> Bytes {
@@ -695,7 +703,8 @@ impl Command {
                 filters: read_list(&mut r, SubscriptionFilter::decode)?,
                 is_withdrawal: read_extended(&mut r)?,
             },
-            COMMIT => Self::Commit { version: read_version(&mut r)?, mark: r.varint()?, commit: read_commit(&mut r)? },
+            COMMIT => read_commit(&mut r, false)?,
+            COMMIT_SETTING_ASIDE => read_commit(&mut r, true)?,
             DETACH_RUNS => Self::DetachRuns {
                 current: read_run(&mut r)?,
                 from: r.varint()?,
@@ -785,11 +794,12 @@ mod tests {
             released in prop::collection::vec(1u16.., 0..5),
             freeing in prop::option::of(prop_oneof![Just(Freeing::Asked), (1u64..).prop_map(Freeing::Upto)]),
             unfreed in prop::option::of(0u64..1 << 60),
+            set_aside in prop::collection::vec(any::<u64>(), 0..3),
         ) {
             let version = SessionVersion { incarnation: version.0, attach: version.1 };
             let released_inbound = released.into_iter().filter_map(PacketId::new).collect();
             let unfreed = unfreed.map_or(0..0, |start| start..start + 3);
-            let sent = Commit { done, received, sent_upto, released_inbound, freeing, unfreed };
+            let sent = Commit { done, received, sent_upto, released_inbound, freeing, unfreed, set_aside };
             let Ok(Command::Commit { version: v, mark: 7, commit: read }) = Command::decode(commit(version, 7, &sent)) else {
                 panic!("expected a commit")
             };

@@ -134,7 +134,7 @@ impl Groups {
 const SEQ_BITS: u32 = 48;
 
 /// Returns the number for [`crate::Origin::Left`] of one copy of a message that goes to several shared subscriptions.
-/// Copies count from 1; 0 is the message itself.
+/// Copies count from 1; 0 is the message itself. The store reserves [`u16::MAX`].
 #[must_use]
 pub fn copy_number(seq: u64, copy: u16) -> u64 {
     (u64::from(copy) << SEQ_BITS) | seq

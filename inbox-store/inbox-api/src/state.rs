@@ -430,6 +430,9 @@ pub struct Commit {
     pub freeing: Option<Freeing>,
     /// Message numbers to add to [`Attached::unfreed`], see [`Self::abandon`].
     pub unfreed: Range<u64>,
+    /// Numbers of queued QoS 2 messages that the client has never been sent, and that wait for another member of their
+    /// shared subscription. They join [`Attached::leaving`], and never count as sent, whatever `sent_upto` becomes.
+    pub set_aside: Vec<u64>,
 }
 
 /// Returns the smallest range that contains the numbers of both.
@@ -462,7 +465,7 @@ impl Commit {
     /// Returns whether there is nothing to commit.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.done.is_empty() && self.unfreed.is_empty() && !self.is_awaited()
+        self.done.is_empty() && self.unfreed.is_empty() && self.set_aside.is_empty() && !self.is_awaited()
     }
 
     /// Returns whether the connection can send some packets only after this commit.

@@ -7,8 +7,12 @@ use crate::reply::{self, Assigned};
 use crate::schema::assigned::{self, Assignment};
 use crate::schema::entry;
 use base_kv_api::{ApplyCx, KvError, KvSpace};
+use base_types::QoS;
 use bytes::Bytes;
-use inbox_api::{Giver, InboxReceiver, seq_of_copy};
+use inbox_api::{Giver, Groups, InboxReceiver, SessionVersion, Surplus, copy_number, seq_of_copy};
+
+/// Copy that no shared subscription gets. Its key marks a message that is set aside.
+const SET_ASIDE: u16 = u16::MAX;
 
 impl State {
     /// Stores the receiver of a message that a session gives away. An earlier choice stays, unless that session is
@@ -50,6 +54,24 @@ impl State {
         };
         let settled = self.inboxes.get(&incarnation).and_then(|inbox| inbox.leaving.first_open()).unwrap_or(0);
         Ok(reply::assigned(&Assigned::To { chosen, settled }))
+    }
+
+    /// Makes messages leave their queue before they have a receiver, see [`inbox_api::Commit::set_aside`].
+    pub(super) fn set_aside(
+        &mut self,
+        cx: &ApplyCx,
+        version: SessionVersion,
+        seqs: &[u64],
+        space: &mut dyn KvSpace,
+    ) -> Result<(), KvError> {
+        let giver = Giver::Connected(version);
+        if self.is_fenced(giver) {
+            return Ok(());
+        }
+        // An ended session passes on an entry with QoS 1 even below `sent_upto`. The message keeps its own QoS.
+        let lower = Surplus { above: Some(QoS::AtLeastOnce), ..Surplus::whole(&[], &Groups::NONE) };
+        self.trim(cx, version, &seqs.iter().map(|&seq| (seq, lower.clone())).collect::<Vec<_>>(), space)?;
+        seqs.iter().try_for_each(|&seq| self.take_left(giver, copy_number(seq, SET_ASIDE), space).map(drop))
     }
 
     /// Returns a number that changes whenever a session gives a message to another range.

@@ -504,6 +504,7 @@ impl World {
                 let commit = Commit {
                     freeing: None,
                     unfreed: 0..0,
+                    set_aside: Vec::new(),
                     done: done.iter().map(|n| base + n).collect(),
                     received: received.iter().map(|n| base + n).collect(),
                     sent_upto: Some(base + sent).filter(|_| *sent > 0),

@@ -695,6 +695,28 @@ async fn a_denied_qos_2_job_for_a_clean_member_counts_as_dropped_only_if_it_does
 }
 
 #[tokio::test]
+async fn a_denied_qos_2_job_that_waits_does_not_count_as_sent_when_its_member_gets_a_later_one() {
+    const GROUP: &str = "$share/group/jobs/#";
+    for division in [Division::Whole, Division::Spread] {
+        for connect in [persistent(Version::V5, "a"), clean(Version::V5, "a")] {
+            let cluster = start_with_tokens(1, division).await;
+            let node = &cluster.members[0].node;
+            node.tenants.restores.store(Arc::new([(None, WallMs(u64::MAX))].into()));
+            let mut publisher = cluster.connect(0, login(BOSS, clean(Version::V5, "publisher"))).await;
+            join_and_leave(&cluster, DENIED_A_JOB, "a", GROUP, QoS::ExactlyOnce).await;
+            publisher.publish(publish("jobs/x", "urgent", QoS::ExactlyOnce, 2)).await;
+            deny_and_leave(&cluster, &mut publisher, "a").await;
+
+            let mut allowed = cluster.connect(0, login(ANN_WITH_TOKEN, persistent(Version::V5, "b"))).await;
+            allowed.subscribe(GROUP, QoS::ExactlyOnce).await;
+            let _returned = cluster.connect(0, login(DENIED_A_JOB, connect)).await;
+            let job = allowed.unacknowledged().await;
+            assert_eq!((&*job.payload, job.qos), (&b"urgent"[..], QoS::ExactlyOnce));
+        }
+    }
+}
+
+#[tokio::test]
 async fn a_denied_job_is_passed_on_during_an_upgrade() {
     let cluster = start_with_tokens(1, Division::Whole).await;
     join_and_leave(&cluster, DENIED_A_JOB, "a", "$share/group/jobs/#", QoS::AtLeastOnce).await;

@@ -6,7 +6,8 @@ use super::connection::Conn;
 use crate::delivery::live::SessionRef;
 use crate::delivery::routing::{Filters, Member, Passing};
 use crate::records::counters;
-use inbox_api::{Entry, Giver, WillFate};
+use base_types::QoS;
+use inbox_api::{Commit, Entry, Giver, WillFate};
 use mqtt_codec::ReasonCode;
 use mqtt_session::Event;
 use std::collections::BTreeSet;
@@ -71,14 +72,28 @@ impl Shard {
         let Some((id, version)) = conn.inbox() else { return 0 };
         let member = Member::new(id, Giver::Connected(version), Filters::parse(&conn.subscriptions.filters));
         let passing_on = conn.rare.as_ref().and_then(|rare| rare.passing_on.as_deref());
-        let begin = |entry: &Entry| match passing_on.is_some_and(|it| it.is_inherited(entry.seq)) {
-            // The earlier connection did not send it, or it would not have chosen another member.
+        let is_inherited = |entry: &Entry| passing_on.is_some_and(|it| it.is_inherited(entry.seq));
+        self.set_aside(conn, denied.iter().filter(|entry| !is_inherited(entry)));
+        let begin = |entry: &Entry| match is_inherited(entry) {
+            // The earlier connection did not send it, or it would not have begun to pass it on.
             true => member.pass_on(&self.node, entry, 0),
             false => member.pass_on_denied(&self.node, entry, conn.attachment.resent_below),
         };
         let (passings, lost): (Vec<_>, Vec<u64>) = denied.iter().map(begin).unzip();
         self.remove_when_passed(conn, passings);
         lost.iter().sum()
+    }
+
+    /// Stores that these jobs were never sent. Their handover may wait, for example for a restore, while the client
+    /// gets later messages, and a QoS 2 job that counts as sent can't go to another member.
+    fn set_aside<'a>(self: &Rc<Self>, conn: &Conn, denied: impl Iterator<Item = &'a Entry>) {
+        let is_unsent_job = |entry: &&Entry| {
+            entry.qos == QoS::ExactlyOnce && entry.seq >= conn.attachment.resent_below && !entry.groups.is_empty()
+        };
+        let set_aside: Vec<u64> = denied.filter(is_unsent_job).map(|entry| entry.seq).collect();
+        if !set_aside.is_empty() && self.node.inbox.records_groups() {
+            self.commit(conn, None, Commit { set_aside, ..Commit::default() });
+        }
     }
 
     /// Like [`Self::pass_on_entries`], for messages that were read before the rules changed. A node that is behind may

@@ -128,7 +128,7 @@ impl Member {
             _ => candidates,
         };
         // A single shared subscription takes the message itself, which is copy 0.
-        for (copy, &group) in (u16::from(count > 1)..=u16::MAX).zip(groups.ids()) {
+        for (copy, &group) in (u16::from(count > 1)..u16::MAX).zip(groups.ids()) {
             let (inbox, seq) = (self.inbox.clone(), copy_number(entry.seq, copy));
             let (giver, origin) = ((inbox.clone(), self.session), Origin::Left { inbox, giver: self.giver, seq });
             let (message, doubt) = (Arc::clone(message), Doubt::default());
