@@ -32,6 +32,9 @@ struct Assessment {
     epoch: u64,
     /// Earliest possible loss that no operator has acknowledged.
     loss: Option<Loss>,
+    /// Last epoch that was undone, and whose lost changes have raised the alarm.
+    #[serde(default)]
+    undone: u64,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -40,6 +43,9 @@ struct Loss {
     recovered_millis: u64,
     /// Time of the last surviving change, if it is known.
     last_change_millis: Option<u64>,
+    /// Whether the recovery was undone, so that the changes on its nodes are lost.
+    #[serde(default)]
+    is_undone: bool,
 }
 
 /// State of the tables in the surviving replica at a recovery.
@@ -130,9 +136,16 @@ impl Assessment {
             Some(Evidence { is_lossless, surviving, .. }) => (!is_lossless && is_open(range), surviving.last_change()),
             None => (is_open(range), None),
         };
-        let loss =
-            range.recovered_at().filter(|_| is_lossy).map(|at| Loss { recovered_millis: at.0, last_change_millis });
-        Self { epoch: self.epoch.max(range.epoch), loss: self.loss.or(loss) }
+        let loss = |at: WallMs| Loss { recovered_millis: at.0, last_change_millis, is_undone: false };
+        let loss = self.loss.or(range.recovered_at().filter(|_| is_lossy).map(loss));
+        Self { epoch: self.epoch.max(range.epoch), loss, ..self }
+    }
+
+    /// Adds the loss of the changes in `range`, whose recovery was undone. Returns `None` if it was added before.
+    fn including_undone(self, range: RangeId) -> Option<Self> {
+        let at = range.recovered_at().filter(|_| range.epoch > self.undone)?;
+        let loss = Loss { recovered_millis: at.0, last_change_millis: None, is_undone: true };
+        Some(Self { loss: self.loss.or(Some(loss)), undone: range.epoch, ..self })
     }
 }
 
@@ -222,15 +235,28 @@ impl Metadata {
         recorded.await.map(drop)
     }
 
+    /// Raises the alarm, once, for changes that were lost when the recovery that created `range` was undone.
+    pub(super) async fn assess_undone(&self, range: RangeId) -> Result<(), ChangeError> {
+        let author = Author { requires_commit: true, ..Author::default() };
+        let recorded = self.store.change(&author, "record an undone recovery", |draft| {
+            if let Some(assessment) = Assessment::of(draft.get(&key())).including_undone(range) {
+                assessment.put(draft);
+            }
+            Ok::<(), Infallible>(())
+        });
+        recorded.await.map(drop)
+    }
+
     pub(crate) fn loss_alarm(&self) -> Option<Alarm> {
-        let Loss { recovered_millis, last_change_millis } = Assessment::of(self.view().cached_row(&key())).loss?;
+        let loss = Assessment::of(self.view().cached_row(&key())).loss?;
         let unknown = || "any earlier change to users, tokens, bans and settings may be undone".to_owned();
-        let lost = last_change_millis.map_or_else(unknown, later_changes_lost);
-        let at = instant(recovered_millis);
-        Some(
-            Condition::ChangesLost
-                .because(format!("the route store lost its quorum and was recovered at {at}: {lost}")),
-        )
+        let at = instant(loss.recovered_millis);
+        Some(Condition::ChangesLost.because(if loss.is_undone {
+            format!("the recovery of the route store at {at} was undone, so the later changes on its nodes are lost")
+        } else {
+            let lost = loss.last_change_millis.map_or_else(unknown, later_changes_lost);
+            format!("the route store lost its quorum and was recovered at {at}: {lost}")
+        }))
     }
 }
 
@@ -286,6 +312,15 @@ mod tests {
         let lossless = Evidence { is_lossless: true, ..unimported };
         assert_eq!(assess(Assessment::default(), lossless).loss, None);
         assert!(assess(Assessment::default(), Evidence { before: recovered(400), ..lossless }).loss.is_some());
+    }
+
+    #[test]
+    fn an_undone_recovery_raises_the_alarm_once() {
+        let raised = Assessment::default().including_undone(recovered(2_000)).unwrap();
+        assert!(raised.loss.is_some_and(|loss| loss.is_undone));
+        let acknowledged = Assessment { loss: None, ..raised };
+        assert_eq!(acknowledged.including_undone(recovered(2_000)), None);
+        assert!(acknowledged.including_undone(recovered(3_000)).is_some_and(|again| again.loss.is_some()));
     }
 
     #[tokio::test(start_paused = true)]

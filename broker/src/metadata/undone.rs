@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tokio::time::sleep;
-use tracing::warn;
+use tracing::{debug, warn};
 
 /// Maximum number of names for each kind of change.
 const NAMED_MAX: usize = 100;
@@ -76,13 +76,22 @@ impl Metadata {
         let Some(range) = self.range.id().filter(|_| self.view().head().is_some()) else { return };
         for archive in archives.iter().filter(|archive| archive.store == STORE) {
             let is_fork = archive.range.lineage == range.lineage && archive.range != range;
-            if compared.insert(archive.replica) && is_fork && archive.fork != Fork::At(archive.last) {
-                self.compare(archive).await;
+            if !compared.contains(&archive.replica) && is_fork && archive.fork != Fork::At(archive.last) {
+                let lines = self.compare(archive).await;
+                // The epoch of the range shows no trace of an undone recovery, so only this node can raise the alarm.
+                let needs_alarm = !lines.is_empty() && archive.range.succeeds(&range);
+                if needs_alarm && let Err(error) = self.assess_undone(archive.range).await {
+                    debug!(%error, "can't record yet that an undone recovery has lost changes");
+                    continue;
+                }
+                self.report_undone(archive.replica, &lines);
             }
+            compared.insert(archive.replica);
         }
     }
 
-    async fn compare(&self, archive: &Archive) {
+    /// Returns a line for each kind of change that only the archive has.
+    async fn compare(&self, archive: &Archive) -> Vec<String> {
         let (findings, name) = (Arc::new(Mutex::new(Findings::default())), archive.replica);
         let (filled, view, now) = (Arc::clone(&findings), Arc::clone(self.view()), self.node.calendar.wall());
         let read = self.host.read_archive(name, move |keys| {
@@ -92,7 +101,10 @@ impl Metadata {
         if let Err(error) = read.await {
             warn!(archive = %name, %error, "can't tell which changes a recovery has undone; restart this node to try again");
         }
-        let lines = findings.lock().lines();
+        findings.lock().lines()
+    }
+
+    fn report_undone(&self, name: ReplicaId, lines: &[String]) {
         for line in lines {
             let text = format!("a recovery has undone changes that archive {name} has, so repeat them; {line}");
             warn!("{text}");
