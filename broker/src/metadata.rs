@@ -24,6 +24,7 @@ use management::model::Alarm;
 use metadata_store::{Feed, Store, View};
 use migration::Migration;
 use mqtt_auth::ClusterUsers;
+use parking_lot::Mutex;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -46,8 +47,10 @@ pub(crate) struct Metadata {
     range: Range,
     membership: Option<Arc<Membership>>,
     migration: Migration,
-    /// Notified when the view has become unavailable.
+    /// Notified when the view has become unavailable, or has missed a change.
     fell_behind: Notify,
+    /// Number of committed changes that other nodes have announced, and that this node has failed to get.
+    missed: Mutex<u64>,
     /// Whether the first attempt to catch up has ended.
     has_tried: watch::Sender<bool>,
 }
@@ -93,6 +96,7 @@ impl Metadata {
             membership: membership.cloned(),
             migration,
             fell_behind: Notify::new(),
+            missed: Mutex::new(0),
             has_tried: watch::Sender::default(),
         });
         metadata.refresh();
@@ -143,9 +147,11 @@ impl Metadata {
     /// Puts the latest changes into force, and returns whether the rows are available.
     fn refresh(&self) -> bool {
         let is_available = self.view().refresh().is_ok();
+        // The lock keeps a concurrent call from setting an older value last.
+        let missed = self.missed.lock();
         // A node that is starting refuses clients anyway.
-        let refuses = !is_available && !self.node.conditions.has(Condition::Starting);
-        self.node.conditions.set(Condition::AccessUnknown, refuses);
+        let is_stale = !is_available || *missed > 0;
+        self.node.conditions.set(Condition::AccessUnknown, is_stale && !self.node.conditions.has(Condition::Starting));
         is_available
     }
 
@@ -167,8 +173,14 @@ impl Metadata {
         loop {
             let has_pending = !queue.borrow_and_update().changes().is_empty() || !self.store.pending().is_empty();
             let may_lack_quorum = !self.store.has_quorum() || self.range.stats().is_none_or(|it| it.unready.is_some());
-            if is_behind || has_pending || may_lack_quorum {
-                if self.store.catch_up().await && has_pending {
+            let missed = *self.missed.lock();
+            if is_behind || has_pending || may_lack_quorum || missed > 0 {
+                let is_current = self.store.catch_up().await;
+                if is_current && missed > 0 {
+                    *self.missed.lock() -= missed;
+                    self.refresh();
+                }
+                if is_current && has_pending {
                     self.commit_pending().await;
                 }
                 self.has_tried.send_if_modified(|has_tried| !std::mem::replace(has_tried, true));

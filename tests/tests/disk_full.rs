@@ -493,6 +493,48 @@ fn a_user_can_be_removed_while_the_disk_is_full() -> io::Result<()> {
 }
 
 #[test]
+fn a_node_whose_disk_is_too_full_for_a_removal_routes_nothing_until_it_has_caught_up() -> io::Result<()> {
+    let Some(disk) = SmallDisk::mount()? else { return Ok(()) };
+    let (net, scratch) = (Net::loopback(3), TempDir::new()?);
+    let mut cluster = Cluster::prepare(&net, ClusterSetup::of(3)?, scratch.path())?;
+    for node in 0..3 {
+        let small = (node == 2).then(|| format!("-DdataDir={}", disk.data_dir().display()));
+        cluster.change_arguments(small.into_iter().chain(["-Dauth.providers=clusterUsers".to_owned()]).collect());
+        cluster.launch(node)?;
+    }
+    cluster.wait_whole(LIMIT)?;
+    let add = |name| -> io::Result<String> {
+        let (code, text) = cluster.run(0, &["user", "add", "--generate", name, "--require-commit"])?;
+        assert_eq!(code, Some(0), "{text}");
+        Ok(text.split_whitespace().last().unwrap_or_default().to_owned())
+    };
+    let (of_ann, of_bob) = (add("ann")?, add("bob")?);
+    let connect = |node, name, id, password| {
+        Client::connect(cluster.mqtt(node), &Connect { login: Some((name, password)), ..Connect::clean(Level::V5, id) })
+    };
+    let (mut ann, mut watcher) = (connect(2, "ann", "ann", &of_ann)?, connect(0, "bob", "watcher", &of_bob)?);
+    watcher.subscribe("news", 0)?;
+    disk.fill()?;
+    // The log has some preallocated space, which the messages use up.
+    let (mut filler, large) = (connect(0, "bob", "filler", &of_bob)?, "x".repeat(200_000));
+    wait_until("the node misses a change", LIMIT, || {
+        (0..10).try_for_each(|_| filler.publish("large", &large, 1, true).map(drop))?;
+        cluster.run(0, &["ban", "add", "client", "other"])?;
+        Ok(cluster.ask(2, "GET /ready", "")?.1.contains("until it has the current users"))
+    })?;
+    let (code, text) = cluster.run(0, &["user", "remove", "ann", "--require-commit"])?;
+    assert_eq!(code, Some(0), "{text}");
+    ann.publish("news", "forbidden", 0, false)?;
+
+    disk.free()?;
+    ann.closed()?;
+    wait_until("the node is ready", LIMIT, || Ok(cluster.ask(2, "GET /ready", "")?.0 == 200))?;
+    connect(2, "bob", "bob", &of_bob)?.publish("news", "allowed", 1, false)?;
+    assert_eq!(watcher.messages(1)?, [("news".to_owned(), "allowed".to_owned())]);
+    Ok(())
+}
+
+#[test]
 fn a_switch_to_a_region_with_two_full_disks_of_three_is_refused() -> io::Result<()> {
     let Some(disk) = SmallDisk::mount()? else { return Ok(()) };
     let (net, scratch) = (Net::loopback(3), TempDir::new()?);

@@ -7,12 +7,15 @@ use management::Condition;
 use management::model::{Alarm, EventKind};
 use management::words::count;
 use metadata_store::{Discarded, Queue, Version};
+use std::time::Duration;
 use tracing::warn;
 
 /// Gossip key of a node's [`Queue`].
 const KEY: &str = "pending-changes";
 /// Maximum number of changes that an alarm names.
 const NAMED_MAX: usize = 10;
+/// Maximum wait for a committed change. It ends before the node that has made the change stops waiting for this one.
+const CATCH_UP_WAIT: Duration = Duration::from_secs(4);
 
 /// Returns the encoded queues of the other nodes, including those that are down.
 fn shared_queues(cluster: &Cluster) -> Vec<Bytes> {
@@ -51,10 +54,7 @@ impl Metadata {
 
     /// Puts a change into force that another node has just made: a pending one with this id, or a committed one.
     pub(crate) async fn apply_change(&self, pending: Option<Version>) {
-        let (Some(id), Some(membership)) = (pending, &self.membership) else {
-            self.store.catch_up().await;
-            return;
-        };
+        let (Some(id), Some(membership)) = (pending, &self.membership) else { return self.apply_committed().await };
         let mut facts = membership.cluster.facts();
         let heard = async {
             loop {
@@ -70,6 +70,22 @@ impl Metadata {
         // The change may be committed before gossip has brought it.
         drop(tokio::time::timeout(super::CHECK_INTERVAL, heard).await);
         self.refresh();
+    }
+
+    /// Gets a committed change, or else stops serving clients until this node has it: it may be a revocation.
+    async fn apply_committed(&self) {
+        if tokio::time::timeout(CATCH_UP_WAIT, self.store.catch_up()).await == Ok(true) {
+            return;
+        }
+        *self.missed.lock() += 1;
+        if !self.node.conditions.has(Condition::AccessUnknown) {
+            warn!(
+                "this node can't get a committed change to users, bans or settings, so it accepts no clients or \
+                 messages until it has caught up; check its disk space and `hermod status`"
+            );
+        }
+        self.refresh();
+        self.fell_behind.notify_one();
     }
 
     pub(super) async fn commit_pending(&self) {

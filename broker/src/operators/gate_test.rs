@@ -98,6 +98,19 @@ async fn a_blocked_message_of_a_client_or_bridge_waits_until_the_condition_ends(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn even_a_message_with_qos_0_waits_while_the_users_are_stale() {
+    let (cluster, node, mut subscriber) = begin().await;
+    let mut publisher = cluster.connect(0, clean(Version::V5, "client")).await;
+    set(&node, Condition::AccessUnknown, true);
+    publisher.send(Packet::Publish(publish("t", "late", QoS::AtMostOnce, 1))).await;
+    publisher.send(Packet::PingReq).await;
+    assert_eq!(publisher.answer().await, Some(Packet::PingResp));
+    assert_eq!(node.unrouted.count(), 1);
+    set(&node, Condition::AccessUnknown, false);
+    assert_eq!(subscriber.next_message().await.unwrap().payload, "late");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_blocked_will_is_published_when_the_condition_ends() {
     let (cluster, node, mut subscriber) = begin().await;
     for &condition in Condition::ALL {

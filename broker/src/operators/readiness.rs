@@ -188,8 +188,7 @@ impl Ready {
         let mut alarms = Vec::new();
         if stats.disk_full {
             alarms.push(Condition::DiskFull.because(format!(
-                "the disk with the data directory has only {} bytes free, so this node stores nothing new; \
-                 connected clients still get messages with QoS 0 and their queued messages",
+                "the disk with the data directory has only {} bytes free, so this node stores nothing new",
                 stats.free_bytes
             )));
         }

@@ -10,6 +10,7 @@ use crate::delivery::stalls::Stalls;
 use crate::records::counters;
 use base_types::{QoS, TopicName};
 use inbox_api::{SessionVersion, WillFate};
+use management::Condition;
 use mqtt_auth::Ruling;
 use mqtt_codec::ReasonCode;
 use mqtt_session::{Event, PublishOutcome};
@@ -135,7 +136,8 @@ impl Shard {
     }
 
     /// Moves messages out of `published` that must wait for a confirmation: those that must not be lost, retained
-    /// ones, and those that would overtake an earlier message to the same topic.
+    /// ones, and those that would overtake an earlier message to the same topic. All wait if the node knows that its
+    /// users and rules are stale.
     pub(super) fn wait_for_routes(
         self: &Rc<Self>,
         conn: &Rc<RefCell<Conn>>,
@@ -143,11 +145,11 @@ impl Shard {
         published: &mut Vec<Published>,
     ) {
         let mut conn_ref = conn.borrow_mut();
-        let must_ask = self.must_ask_owner(&conn_ref);
+        let all_wait = self.must_ask_owner(&conn_ref) || self.node.conditions.has(Condition::AccessUnknown);
         // A denied message waits too if it gets an answer, because the rules of this node may be stale.
         // With stale rules, a retained message would outlast the revocation of its publisher.
         let needs_routes = |next: &Published| {
-            next.message.qos > QoS::AtMostOnce || (must_ask || next.message.retain) && next.is_allowed()
+            next.message.qos > QoS::AtMostOnce || (all_wait || next.message.retain) && next.is_allowed()
         };
         let is_first = !conn_ref.has_unrouted();
         if is_first && !published.iter().any(needs_routes) {
