@@ -769,6 +769,28 @@ fn the_user_of_a_tenant_does_not_get_the_dynamic_security_roles_of_its_namesake(
 }
 
 #[test]
+fn dynamic_security_keeps_out_its_disabled_and_bound_users_whatever_the_rules_but_not_their_namesakes() {
+    let files = Files::new(&[], None);
+    let json = json!({"clients": [{"username": "bob", "disabled": true}, {"username": "ann", "clientid": "own"}]});
+    files.write("dynamic.json", &json.to_string());
+    let rules = "rules:\n- {allow: connect}\n- {allow: all, topics: '#'}";
+    files.write("acl.yml", rules);
+    for (acl_file, cluster) in [(None, None), (Some(files.path("acl.yml")), None), (None, Some(rules))] {
+        let options = json!(files.path("dynamic.json"));
+        let providers = vec![ProviderSpec { name: "dynamicSecurity".into(), options }];
+        let access = Access::open(AccessConfig { providers, acl_file, ..AccessConfig::default() }).unwrap();
+        access.set_cluster_rules(cluster.map(|text| ClusterRules::parse(text).unwrap()).unwrap_or_default());
+        let may_connect = |(tenant, user, id)| {
+            let client = Principal { tenant: TenantId::new(tenant).unwrap(), ..principal(Some(user), id) };
+            access.shared_permissions(&client).may_connect()
+        };
+        let logins =
+            [("default", "bob", "c"), ("default", "ann", "c"), ("default", "ann", "own"), ("acme", "bob", "c")];
+        assert_eq!(logins.map(may_connect), [false, false, true, true]);
+    }
+}
+
+#[test]
 fn the_rules_of_the_cluster_do_not_widen_the_anonymous_group_of_dynamic_security() {
     let files = Files::new(&[], None);
     let acls = json!([{"acltype": "publishClientSend", "topic": "a/#", "allow": true}]);

@@ -92,10 +92,14 @@ impl Rules {
     pub(crate) fn connecting(&self, client: &str, user: Option<&str>) -> Option<(bool, u32)> {
         match &self.0 {
             Kind::List(rules) => rules.connecting(client, user),
-            Kind::DynamicSecurity(file) => file.refuses(client, user?).then_some((false, 0)),
             // Other formats have no rules about connecting.
-            Kind::AclFile(_) | Kind::Token(_) => None,
+            Kind::AclFile(_) | Kind::DynamicSecurity(_) | Kind::Token(_) => None,
         }
+    }
+
+    /// Returns whether these rules come with an account for the user that is disabled, or has another client id.
+    pub(crate) fn shut_out(&self, client: &str, user: &str) -> bool {
+        matches!(&self.0, Kind::DynamicSecurity(file) if file.refuses(client, user))
     }
 
     /// Returns the rule that a compiled entry names.

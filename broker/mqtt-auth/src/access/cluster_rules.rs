@@ -36,6 +36,8 @@ impl ClusterRules {
 pub(super) struct SharedRules {
     pub(super) cluster: Option<Arc<Rules>>,
     pub(super) file: Option<Arc<Rules>>,
+    /// Rules of a provider. Without a rules file, they are also `file`.
+    of_provider: Option<Arc<Rules>>,
 }
 
 impl Access {
@@ -60,8 +62,9 @@ impl Access {
             ClusterRules::Valid(rules) => Some(Arc::clone(rules)),
             ClusterRules::Unreadable => return None,
         };
-        let of_provider = || self.providers.iter().find_map(|(_, provider)| provider.rules_for_others());
-        Some(SharedRules { cluster, file: self.rules.as_ref().map(|rules| rules.content()).or_else(of_provider) })
+        let of_provider = self.providers.iter().find_map(|(_, provider)| provider.rules_for_others());
+        let file = self.rules.as_ref().map(|rules| rules.content()).or_else(|| of_provider.clone());
+        Some(SharedRules { cluster, file, of_provider })
     }
 }
 
@@ -71,8 +74,17 @@ impl SharedRules {
         both.into_iter().filter_map(|(source, rules)| Some((source, rules.as_deref()?)))
     }
 
+    /// Returns whether a Dynamic Security file keeps this user out, whatever the provider of its login and the rules.
+    pub(super) fn is_shut_out(&self, client: &Principal) -> bool {
+        let user = client.user.as_deref().filter(|_| client.tenant == TenantId::default());
+        self.of_provider.as_ref().zip(user).is_some_and(|(rules, user)| rules.shut_out(client.client.as_str(), user))
+    }
+
     /// Returns the rule that keeps a client from connecting.
     pub(super) fn refusal(&self, rights: &Rights, client: &Principal) -> Option<Origin> {
+        if self.is_shut_out(client) {
+            return Some(Origin { source: Source::Default, rule: 0 });
+        }
         let first = |(source, rules): (Source, &Rules)| {
             let (allow, rule) = rules.connecting(client.client.as_str(), client.user.as_deref())?;
             Some((!allow).then_some(Origin { source, rule }))

@@ -432,14 +432,6 @@ mod tests {
     }
 
     #[test]
-    fn a_user_may_not_connect_while_disabled_or_with_another_client_id() {
-        let rules = crate::Rules::from(DynamicSecurity::parse(FILE).unwrap());
-        let logins = [("c1", "ann"), ("c2", "ann"), ("c1", "bob"), ("c1", "stranger")];
-        let is_refused = logins.map(|(client, user)| rules.connecting(client, Some(user)).is_some_and(|it| !it.0));
-        assert_eq!(is_refused, [false, true, true, false]);
-    }
-
-    #[test]
     fn a_mistake_is_named_with_its_line() {
         for (from, to, part) in [
             ("\"a/+\"", "\"a/x+\"", "line 17"),
