@@ -7,6 +7,7 @@ pub(crate) mod enabled;
 mod gossiped;
 pub(crate) mod losses;
 mod migration;
+mod missed;
 mod pending;
 pub(crate) mod released;
 pub(crate) mod undone;
@@ -15,9 +16,11 @@ pub(crate) mod users;
 pub(crate) use damage::{FileError, check_files};
 
 use crate::cluster::Membership;
+use base_cluster::Cluster;
 use base_kv::{Host, Range};
 use base_rpc::Mesh;
 use base_task::service;
+use bytes::Bytes;
 use hermod_data_path::delivery::node::Node;
 use management::Condition;
 use management::model::Alarm;
@@ -39,6 +42,13 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Pause before the next attempt to catch up.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
+/// Returns what the other nodes have gossiped under a key, including those that are down.
+fn shared_by_others(cluster: &Cluster, key: &str) -> Vec<Bytes> {
+    let facts = cluster.facts().borrow().clone();
+    let others = facts.iter().filter(|facts| facts.run().node != cluster.me().node);
+    others.filter_map(|facts| facts.get(key).cloned()).collect()
+}
+
 /// The tables on this node.
 pub(crate) struct Metadata {
     pub(crate) store: Arc<Store>,
@@ -49,7 +59,7 @@ pub(crate) struct Metadata {
     migration: Migration,
     /// Notified when the view has become unavailable, or has missed a change.
     fell_behind: Notify,
-    /// Number of committed changes that other nodes have announced, and that this node has failed to get.
+    /// Number of times that this node has failed to get a committed change since it last caught up.
     missed: Mutex<u64>,
     /// Whether the first attempt to catch up has ended.
     has_tried: watch::Sender<bool>,
@@ -107,6 +117,7 @@ impl Metadata {
                     own.follow(),
                     own.keep_up(),
                     own.share_pending(),
+                    own.look_for_missed(),
                     own.migrate(),
                     own.assess_recoveries(),
                     own.compare_archives()

@@ -1,31 +1,18 @@
 //! Shares the pending changes by gossip, commits them, and reports them to operators.
 
-use super::Metadata;
+use super::{Metadata, shared_by_others};
 use base_cluster::Cluster;
 use bytes::Bytes;
 use management::Condition;
 use management::model::{Alarm, EventKind};
 use management::words::count;
 use metadata_store::{Discarded, Queue, Version};
-use std::time::Duration;
 use tracing::warn;
 
 /// Gossip key of a node's [`Queue`].
 const KEY: &str = "pending-changes";
 /// Maximum number of changes that an alarm names.
 const NAMED_MAX: usize = 10;
-/// Maximum wait for a committed change. It ends before the node that has made the change stops waiting for this one.
-const CATCH_UP_WAIT: Duration = Duration::from_secs(4);
-
-/// Returns the encoded queues of the other nodes, including those that are down.
-fn shared_queues(cluster: &Cluster) -> Vec<Bytes> {
-    let facts = cluster.facts().borrow().clone();
-    facts
-        .iter()
-        .filter(|facts| facts.run().node != cluster.me().node)
-        .filter_map(|facts| facts.get(KEY).cloned())
-        .collect()
-}
 
 fn decode(shared: &[Bytes]) -> Vec<Queue> {
     shared.iter().filter_map(|bytes| Queue::decode(bytes)).collect()
@@ -42,7 +29,7 @@ impl Metadata {
             tokio::select! {
                 Ok(()) = own.changed() => publish(cluster, &own.borrow_and_update().clone()),
                 Ok(()) = facts.changed() => {
-                    let shared = shared_queues(cluster);
+                    let shared = shared_by_others(cluster, KEY);
                     if shared != seen {
                         self.store.set_other_queues(decode(&shared));
                         seen = shared;
@@ -58,7 +45,7 @@ impl Metadata {
         let mut facts = membership.cluster.facts();
         let heard = async {
             loop {
-                let queues = decode(&shared_queues(&membership.cluster));
+                let queues = decode(&shared_by_others(&membership.cluster, KEY));
                 if queues.iter().flat_map(Queue::changes).any(|change| change.id() == id) {
                     return self.store.set_other_queues(queues);
                 }
@@ -70,22 +57,6 @@ impl Metadata {
         // The change may be committed before gossip has brought it.
         drop(tokio::time::timeout(super::CHECK_INTERVAL, heard).await);
         self.refresh();
-    }
-
-    /// Gets a committed change, or else stops serving clients until this node has it: it may be a revocation.
-    async fn apply_committed(&self) {
-        if tokio::time::timeout(CATCH_UP_WAIT, self.store.catch_up()).await == Ok(true) {
-            return;
-        }
-        *self.missed.lock() += 1;
-        if !self.node.conditions.has(Condition::AccessUnknown) {
-            warn!(
-                "this node can't get a committed change to users, bans or settings, so it accepts no clients or \
-                 messages until it has caught up; check its disk space and `hermod status`"
-            );
-        }
-        self.refresh();
-        self.fell_behind.notify_one();
     }
 
     pub(super) async fn commit_pending(&self) {
