@@ -145,14 +145,13 @@ fn in_file(path: &Path, error: &dyn std::fmt::Display) -> ProviderError {
 }
 
 impl Jwt {
-    /// Returns the token of a client, if it has sent one.
-    fn token<'a>(&self, info: &'a ConnectInfo) -> Option<Token<'a>> {
-        let text = match (&info.exchange, self.options.from) {
-            (Some(exchange), _) => exchange.data.as_deref().filter(|_| exchange.method == METHOD)?,
-            (None, Field::Password) => info.password.as_deref()?,
-            (None, Field::Username) => info.username.as_ref()?.as_bytes(),
-        };
-        Token::parse(text)
+    /// Returns the field in which a client sends its token, if it has one.
+    fn field<'a>(&self, info: &'a ConnectInfo) -> Option<&'a [u8]> {
+        match (&info.exchange, self.options.from) {
+            (Some(exchange), _) => exchange.data.as_deref().filter(|_| exchange.method == METHOD),
+            (None, Field::Password) => info.password.as_deref(),
+            (None, Field::Username) => info.username.as_ref().map(|name| name.as_bytes().as_ref()),
+        }
     }
 
     /// Finds the key for a token, and checks its signature. Returns the answer for the client if it is not valid.
@@ -226,7 +225,11 @@ impl Provider for Jwt {
     }
 
     async fn login(&self, info: &ConnectInfo) -> Answer {
-        let Some(token) = self.token(info) else { return Answer::NotMine(None) };
+        let field = self.field(info).unwrap_or_default();
+        let Some(token) = Token::parse(field) else {
+            let why = "the token is malformed, for example by a newline or padding, or has a `crit` header";
+            return Answer::NotMine(Token::is_meant(field).then_some(why));
+        };
         if self.options.issuer.as_ref().is_some_and(|issuer| token.text("iss").as_ref() != Some(issuer)) {
             return Answer::NotMine(Some("the token is from another issuer"));
         }

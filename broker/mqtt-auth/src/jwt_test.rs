@@ -101,6 +101,8 @@ async fn a_token_that_no_provider_knows_is_refused_also_without_a_username() {
     let access = Access::open(config).unwrap().with_providers([Arc::new(jwt) as _]);
     let foreign = ConnectInfo { username: None, ..info(&with_secret(&json!({"sub": "ann", "iss": "other"}))) };
     assert!(matches!(access.login(&foreign).await, Decision::Refuse(Refusal::Invalid(_))));
+    let malformed = ConnectInfo { username: None, ..info(&(with_secret(&json!({"sub": "ann", "iss": "id"})) + "\n")) };
+    assert!(matches!(access.login(&malformed).await, Decision::Refuse(Refusal::Invalid(_))));
     assert!(matches!(access.login(&ConnectInfo { password: None, ..foreign }).await, Decision::Accept(..)));
 }
 

@@ -45,6 +45,11 @@ impl<'a> Token<'a> {
         })
     }
 
+    /// Returns whether a text is meant as a token, even if it can't be parsed. `eyJ` is the Base64 of `{"`.
+    pub(super) fn is_meant(text: &[u8]) -> bool {
+        text.trim_ascii_start().starts_with(b"eyJ") && text.contains(&b'.')
+    }
+
     /// Returns a claim by its name, or by a path such as `realm_access.roles`. Names may contain dots too, as
     /// `https://example.com/roles` does.
     pub(super) fn claim(&self, path: &str) -> Option<&Value> {
