@@ -130,7 +130,8 @@ pub(crate) fn entry(allow: bool, topic: &str, client: &str, user: Option<&str>) 
 }
 
 /// Returns the `entry` for each way to read a topic filter. In `caf%c3%a9`, `%c` may be a placeholder or the start of
-/// a percent-encoded byte, so a rule that denies applies to both.
+/// a percent-encoded byte, so a rule that denies applies to both. One that allows does so only for a whole
+/// character.
 pub(crate) fn readings(
     allow: bool,
     topic: &str,
@@ -140,8 +141,13 @@ pub(crate) fn readings(
 ) -> impl Iterator<Item = Entry> + use<> {
     // No topic filter or inserted name contains a null character, so it can stand in for a literal `%`.
     let mut masked = topic.to_owned();
-    for (at, _) in topic.match_indices("%c").filter(|_| !allow) {
-        if topic.as_bytes().get(at + 2).is_some_and(u8::is_ascii_hexdigit) {
+    for (at, _) in topic.match_indices("%c") {
+        let is_encoded = match &topic.as_bytes()[at + 2..] {
+            [digit, ..] if !allow => digit.is_ascii_hexdigit(),
+            [digit, b'%', b'8' | b'9' | b'a' | b'b', last, ..] => digit.is_ascii_hexdigit() && last.is_ascii_hexdigit(),
+            _ => false,
+        };
+        if is_encoded {
             masked.replace_range(at..=at, "\0");
         }
     }

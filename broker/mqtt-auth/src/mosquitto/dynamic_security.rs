@@ -406,6 +406,15 @@ mod tests {
     }
 
     #[test]
+    fn an_allow_rule_applies_to_a_percent_encoded_character() {
+        let file = r#"{"clients": [{"username": "u", "roles": [{"rolename": "r"}]}], "roles": [{"rolename": "r", "acls": [
+            {"acltype": "publishClientSend", "topic": "caf%c3%a9", "allow": true},
+            {"acltype": "publishClientSend", "topic": "%cafe", "allow": true}]}]}"#;
+        let user = Permissions::ruled(1, true, DynamicSecurity::parse(file).unwrap().compile("id", Some("u")));
+        assert_eq!(["caf%c3%a9", "idafe", "%cafe"].map(|topic| publishes(&user, topic)), [true, true, false]);
+    }
+
+    #[test]
     fn no_role_allows_commands_for_the_plugin() {
         let file = r##"{"clients": [{"username": "u", "roles": [{"rolename": "admin"}]}],
             "roles": [{"rolename": "admin", "acls": [{"acltype": "publishClientSend", "topic": "$CONTROL/#", "allow": true}]}]}"##;
