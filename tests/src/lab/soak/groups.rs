@@ -488,6 +488,7 @@ pub(super) fn deny_during_restore(site: &mut Site<'_>) -> io::Result<()> {
     let file = site.fresh_file();
     let group = site.without_fault(|site| {
         let group = Group::without_worker(site, Group::connect_before_denial)?;
+        group.add_member(site, 2, Group::connect_before_denial)?;
         group.queue(site, 30)?;
         group.add_member(site, 2, Group::connect_worker)?;
         let tenant = group.tenant.as_str();
@@ -497,8 +498,11 @@ pub(super) fn deny_during_restore(site: &mut Site<'_>) -> io::Result<()> {
         site.insist(&["restore", &file, "--tenant", tenant, "--only", &format!("sessions:{}", DENIED[0])])?;
         site.insist(&["tenant", "unset", tenant, "Enabled"])?;
         group.retry(site, |group, mqtt, _| {
-            let member = group.connect_denied(mqtt, DENIED[0])?;
-            thread::sleep(IDLE);
+            let mut member = group.connect_denied(mqtt, DENIED[0])?;
+            // The jobs precede this message in the queue, but must not count as sent.
+            member.subscribe("own", 1)?;
+            member.publish("own", "later", 1, false)?;
+            member.message()?;
             member.disconnect()
         })?;
         site.insist(&["restore", &file, "--tenant", tenant])?;
