@@ -974,6 +974,35 @@ fn the_jobs_of_a_member_that_is_denied_during_a_partial_restore_go_to_a_member_t
 }
 
 #[test]
+fn a_backup_keeps_the_qos_of_a_denied_job_that_waits_for_another_member() -> io::Result<()> {
+    const GROUP: &str = "$share/h/urgent/#";
+    let (old, new) = (Node::start_default()?, Node::start_default()?);
+    let mut member = persistent(old.mqtt(), "denied")?;
+    member.subscribe(GROUP, 2)?;
+    member.disconnect()?;
+    guest(old.mqtt())?.publish("urgent/x", "job", 2, false)?;
+    fs::write(
+        old.scratch().join("rules.yml"),
+        "rules:\n  - { deny: subscribe, clients: denied, topics: urgent/x }\n  - { allow: all, topics: '#' }\n",
+    )?;
+    run(&old, &["acl", "set", "rules.yml"])?;
+    // The job waits for the restore, and then counts as sent unless it is marked.
+    during_partial_restore(&old, || {
+        let mut member = persistent(old.mqtt(), "denied")?;
+        member.publish("urgent/y", "later", 1, false)?;
+        member.message()?;
+        member.disconnect()?;
+        wait_until("the member is offline", LIMIT, || Ok(old.metric("hermod_connections{transport=\"tcp\"}")? == 0.0))
+    })?;
+    let file = old.scratch().join("later").display().to_string();
+    run(&old, &["backup", "create", &file])?;
+    run(&new, &["restore", &file, "--only", "sessions"])?;
+    let job = persistent(new.mqtt(), "denied")?.message()?;
+    assert_eq!((&*job.payload, job.qos, job.dup), ("job", 2, false));
+    Ok(())
+}
+
+#[test]
 fn the_sessions_of_an_interrupted_restore_get_their_routes_after_a_restart() -> io::Result<()> {
     let (backup, mut node) = (backup_with_jobs()?, Node::start_default()?);
     let mut restore = node.command(&["restore", "-", "--only", "sessions"])?.stdin(Stdio::piped()).spawn()?;

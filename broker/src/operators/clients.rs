@@ -362,7 +362,7 @@ fn waiting(entry: &Entry, sent_upto: u64) -> WaitingMessage {
         topic: entry.message.topic.as_str().to_owned(),
         payload: Payload::new(&entry.message.payload, PAYLOAD_MAX),
         qos: entry.qos as u8,
-        is_sent: entry.seq < sent_upto && entry.qos > QoS::AtMostOnce,
+        is_sent: entry.may_be_sent(sent_upto) && entry.qos > QoS::AtMostOnce,
         publisher: entry.message.publisher.as_ref().map(|publisher| publisher.as_str().to_owned()),
     }
 }

@@ -27,17 +27,21 @@ impl GroupId {
 pub struct Groups {
     ids: Option<Arc<Vec<GroupId>>>,
     is_recorded: bool,
+    is_set_aside: bool,
 }
+
+/// Bit in the encoded length of a list that is [set aside](Groups::is_set_aside).
+const SET_ASIDE: u64 = 1 << 32;
 
 impl From<GroupId> for Groups {
     fn from(id: GroupId) -> Self {
-        Self { ids: Some(Arc::new(vec![id])), is_recorded: true }
+        Self { ids: Some(Arc::new(vec![id])), ..Self::NONE }
     }
 }
 
 impl Groups {
     /// Record that no shared subscription has chosen the session.
-    pub const NONE: Self = Self { ids: None, is_recorded: true };
+    pub const NONE: Self = Self { ids: None, is_recorded: true, is_set_aside: false };
 
     /// Returns a list of one shared subscription.
     #[must_use]
@@ -51,6 +55,19 @@ impl Groups {
     #[must_use]
     pub fn is_recorded(&self) -> bool {
         self.is_recorded
+    }
+
+    /// Returns whether the message waits for other members of these shared subscriptions, and was never sent to the
+    /// session that has it; see [`crate::Commit::set_aside`].
+    #[inline]
+    #[must_use]
+    pub fn is_set_aside(&self) -> bool {
+        self.is_set_aside
+    }
+
+    /// Marks the message as [set aside](Self::is_set_aside), unless the list is empty.
+    pub fn set_aside(&mut self) {
+        self.is_set_aside |= !self.is_empty();
     }
 
     /// Returns whether the list is empty.
@@ -109,7 +126,7 @@ impl Groups {
     pub fn encode_to(&self, out: &mut impl BufMut) {
         if self.is_recorded {
             let ids = self.ids();
-            put_varint(out, ids.len() as u64);
+            put_varint(out, ids.len() as u64 | if self.is_set_aside { SET_ASIDE } else { 0 });
             ids.iter().for_each(|id| out.put_u64(id.0));
         }
     }
@@ -120,9 +137,11 @@ impl Groups {
     /// Fails when the bytes are not an encoded list.
     #[inline]
     pub fn decode(r: &mut Reader, is_recorded: bool) -> Result<Self, WireError> {
-        let mut groups = Self { ids: None, is_recorded };
+        let mut groups = Self { is_recorded, ..Self::default() };
         if is_recorded {
-            for _ in 0..r.varint()? {
+            let length = r.varint()?;
+            groups.is_set_aside = length & SET_ASIDE != 0;
+            for _ in 0..length & !SET_ASIDE {
                 groups.push(GroupId(r.u64()?));
             }
         }
@@ -134,7 +153,7 @@ impl Groups {
 const SEQ_BITS: u32 = 48;
 
 /// Returns the number for [`crate::Origin::Left`] of one copy of a message that goes to several shared subscriptions.
-/// Copies count from 1; 0 is the message itself. The store reserves [`u16::MAX`].
+/// Copies count from 1; 0 is the message itself.
 #[must_use]
 pub fn copy_number(seq: u64, copy: u16) -> u64 {
     (u64::from(copy) << SEQ_BITS) | seq

@@ -407,6 +407,14 @@ pub struct Entry {
     pub groups: Groups,
 }
 
+impl Entry {
+    /// Returns whether a connection may have sent this message, if its session has this [`Commit::sent_upto`].
+    #[must_use]
+    pub fn may_be_sent(&self, sent_upto: u64) -> bool {
+        self.seq < sent_upto && !self.groups.is_set_aside()
+    }
+}
+
 /// Changes to a session's queue and packet ids since its connection committed last.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Commit {
@@ -431,7 +439,7 @@ pub struct Commit {
     /// Message numbers to add to [`Attached::unfreed`], see [`Self::abandon`].
     pub unfreed: Range<u64>,
     /// Numbers of queued QoS 2 messages that the client has never been sent, and that wait for another member of their
-    /// shared subscription. They join [`Attached::leaving`], and never count as sent, whatever `sent_upto` becomes.
+    /// shared subscription. They never count as sent, whatever `sent_upto` becomes; see [`Groups::is_set_aside`].
     pub set_aside: Vec<u64>,
 }
 

@@ -7,12 +7,8 @@ use crate::reply::{self, Assigned};
 use crate::schema::assigned::{self, Assignment};
 use crate::schema::entry;
 use base_kv_api::{ApplyCx, KvError, KvSpace};
-use base_types::QoS;
 use bytes::Bytes;
-use inbox_api::{Giver, Groups, InboxReceiver, SessionVersion, Surplus, copy_number, seq_of_copy};
-
-/// Copy that no shared subscription gets. Its key marks a message that is set aside.
-const SET_ASIDE: u16 = u16::MAX;
+use inbox_api::{Giver, InboxReceiver, SessionVersion, seq_of_copy};
 
 impl State {
     /// Stores the receiver of a message that a session gives away. An earlier choice stays, unless that session is
@@ -56,22 +52,28 @@ impl State {
         Ok(reply::assigned(&Assigned::To { chosen, settled }))
     }
 
-    /// Makes messages leave their queue before they have a receiver, see [`inbox_api::Commit::set_aside`].
+    /// Marks queued messages that have no other receiver yet, see [`inbox_api::Commit::set_aside`].
     pub(super) fn set_aside(
         &mut self,
-        cx: &ApplyCx,
         version: SessionVersion,
         seqs: &[u64],
         space: &mut dyn KvSpace,
     ) -> Result<(), KvError> {
-        let giver = Giver::Connected(version);
-        if self.is_fenced(giver) {
-            return Ok(());
+        let Some(inbox) = self.owned(version) else { return Ok(()) };
+        let queued: Vec<u64> = seqs.iter().copied().filter(|&seq| inbox.seqs.contains(seq)).collect();
+        // The entries in memory would lack the mark.
+        let last = inbox.seqs.next() - 1;
+        self.remember(version.incarnation, last, None);
+        for seq in queued {
+            let key = entry::key(version.incarnation, seq);
+            let value = space.get(&key)?.ok_or_else(crate::inbox::missing)?;
+            let (mut head, body) = entry::decode(value).map_err(corrupt("read a queued message"))?;
+            head.groups.set_aside();
+            self.scratch.clear();
+            entry::encode(&head, &body, &mut self.scratch);
+            space.put(&key, &self.scratch);
         }
-        // An ended session passes on an entry with QoS 1 even below `sent_upto`. The message keeps its own QoS.
-        let lower = Surplus { above: Some(QoS::AtLeastOnce), ..Surplus::whole(&[], &Groups::NONE) };
-        self.trim(cx, version, &seqs.iter().map(|&seq| (seq, lower.clone())).collect::<Vec<_>>(), space)?;
-        seqs.iter().try_for_each(|&seq| self.take_left(giver, copy_number(seq, SET_ASIDE), space).map(drop))
+        Ok(())
     }
 
     /// Returns a number that changes whenever a session gives a message to another range.

@@ -4,21 +4,20 @@ use super::State;
 use crate::inbox::{Inbox, Released};
 use crate::reply;
 use crate::schema::{inbound, released};
-use base_kv_api::{ApplyCx, KvError, KvSpace};
+use base_kv_api::{KvError, KvSpace};
 use bytes::Bytes;
 use inbox_api::{Commit, SessionVersion, spanning};
 
 impl State {
     pub(super) fn commit(
         &mut self,
-        cx: &ApplyCx,
         version: SessionVersion,
         mark: u64,
         commit: &Commit,
         space: &mut dyn KvSpace,
     ) -> Result<Bytes, KvError> {
         if !commit.set_aside.is_empty() {
-            self.set_aside(cx, version, &commit.set_aside, space)?;
+            self.set_aside(version, &commit.set_aside, space)?;
         }
         let owned = |inbox: &&mut Box<Inbox>| inbox.record.version == version && inbox.record.is_attached();
         let Some(inbox) = self.inboxes.get_mut(&version.incarnation).filter(owned) else { return Ok(reply::fenced()) };

@@ -223,7 +223,7 @@ impl State {
     fn apply(&mut self, cx: &ApplyCx, command: Command, space: &mut dyn KvSpace) -> Result<Bytes, KvError> {
         match command {
             Command::Insert(insert) | Command::InsertDuring { insert, .. } => self.insert(cx, &insert, space),
-            Command::Commit { version, mark, commit } => self.commit(cx, version, mark, &commit, space),
+            Command::Commit { version, mark, commit } => self.commit(version, mark, &commit, space),
             Command::Attach { attach, token, form, range, hands_on, recovered_at } => {
                 self.attach(cx, &attach, token, (form, range, hands_on, recovered_at), space)
             }

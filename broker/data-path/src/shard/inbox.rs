@@ -175,7 +175,7 @@ impl Shard {
                 }
                 return false;
             }
-            if passing_on.as_ref().is_some_and(|passing_on| passing_on.is_inherited(entry.seq)) {
+            if PassingOn::is_inherited(passing_on.as_deref(), entry) {
                 denied.push(entry.clone());
                 return false;
             }

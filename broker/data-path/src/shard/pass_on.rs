@@ -41,8 +41,9 @@ impl PassingOn {
         Self { inherited, ..Self::default() }
     }
 
-    pub(super) fn is_inherited(&self, seq: u64) -> bool {
-        self.inherited.binary_search(&seq).is_ok()
+    /// Returns whether an earlier connection has begun to pass on a message.
+    pub(super) fn is_inherited(this: Option<&Self>, entry: &Entry) -> bool {
+        entry.groups.is_set_aside() || this.is_some_and(|it| it.inherited.binary_search(&entry.seq).is_ok())
     }
 
     pub(super) fn has_unconfirmed(&self) -> bool {
@@ -72,7 +73,7 @@ impl Shard {
         let Some((id, version)) = conn.inbox() else { return 0 };
         let member = Member::new(id, Giver::Connected(version), Filters::parse(&conn.subscriptions.filters));
         let passing_on = conn.rare.as_ref().and_then(|rare| rare.passing_on.as_deref());
-        let is_inherited = |entry: &Entry| passing_on.is_some_and(|it| it.is_inherited(entry.seq));
+        let is_inherited = |entry: &Entry| PassingOn::is_inherited(passing_on, entry);
         self.set_aside(conn, denied.iter().filter(|entry| !is_inherited(entry)));
         let begin = |entry: &Entry| match is_inherited(entry) {
             // The earlier connection did not send it, or it would not have begun to pass it on.

@@ -416,7 +416,8 @@ impl Withdrawal<'_> {
         let repeats = session.first_seq + PACKET_IDS;
         // No connection has sent a QoS 2 message whose packet id is not freed yet.
         let unsent = if session.unfreed.is_empty() { repeats } else { repeats.min(session.unfreed.start) };
-        let may_be_held = |entry: &Entry| entry.qos == QoS::ExactlyOnce && entry.seq < sent_upto(entry).min(unsent);
+        let may_be_held =
+            |entry: &Entry| entry.qos == QoS::ExactlyOnce && entry.may_be_sent(sent_upto(entry).min(unsent));
         loop {
             let mut entries = node.inbox.fetch(id, *version, from, PAGE, PAGE_BYTES).await?;
             let Some(last) = entries.last() else { return Ok(from) };
@@ -450,7 +451,7 @@ impl Withdrawal<'_> {
                 surplus.subtract(filter, *options);
             }
             // A QoS 2 message that may have been sent keeps its QoS, and goes to no other client [MQTT-4.8.2-5].
-            let is_fixed = entry.qos == QoS::ExactlyOnce && entry.seq < self.session.sent_upto
+            let is_fixed = entry.qos == QoS::ExactlyOnce && entry.may_be_sent(self.session.sent_upto)
                 || self.session.leaving.binary_search(&entry.seq).is_ok();
             if surplus.is_all(entry.qos) {
                 if is_fixed || !may_return || entry.groups.is_empty() {

@@ -117,14 +117,14 @@ impl Member {
         let groups = self.filters.groups_of(entry);
         let count = groups.ids().len();
         let (mut passing, mut lost) = (Passing::new(entry.seq), count.max(1) as u64);
-        let has_ended = matches!(self.giver, Giver::Ended(_));
+        let (has_ended, may_be_sent) = (matches!(self.giver, Giver::Ended(_)), entry.may_be_sent(sent_upto));
         let candidates = match entry.qos {
             _ if message.is_expired(node.clock.wall()) => return (passing, lost),
             QoS::AtMostOnce if has_ended => return (passing, lost),
             // A message with QoS 2 that may have been sent must not go to another client [MQTT-4.8.2-5]. But the last
             // connection of an ended session may have stored a receiver in another range instead of sending it.
-            QoS::ExactlyOnce if entry.seq < sent_upto && has_ended && node.inbox.is_spread() => Candidates::Nobody,
-            QoS::ExactlyOnce if entry.seq < sent_upto => return (passing, lost),
+            QoS::ExactlyOnce if may_be_sent && has_ended && node.inbox.is_spread() => Candidates::Nobody,
+            QoS::ExactlyOnce if may_be_sent => return (passing, lost),
             _ => candidates,
         };
         // A single shared subscription takes the message itself, which is copy 0.
