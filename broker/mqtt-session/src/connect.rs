@@ -351,15 +351,17 @@ impl Session {
         out.push(Action::Send(connack));
 
         if attached.version.is_some() {
+            let mut puller = InboxReader::new(
+                attached.first_seq.max(1),
+                attached.sent_upto,
+                attached.forgotten_upto,
+                limit,
+                settings.session_inbox_size,
+            );
+            attached.subscriptions.iter().for_each(|(filter, options)| puller.note_subscription(filter, *options));
             self.inbox = Some(Box::new(InboxLink {
                 commits: crate::pending::Commits::default(),
-                puller: InboxReader::new(
-                    attached.first_seq.max(1),
-                    attached.sent_upto,
-                    attached.forgotten_upto,
-                    limit,
-                    settings.session_inbox_size,
-                ),
+                puller,
                 unanswered: attached.inbound.iter().copied().collect(),
                 delayed: Delayed::default(),
                 unfreed: Unfreed::new(attached.unfreed.clone()),

@@ -37,6 +37,9 @@ impl Session {
                         self.unacknowledged.get_or_insert_default();
                     }
                     let options = self.options(&asked, subscription_identifier, shared);
+                    if let Some(inbox) = &mut self.inbox {
+                        inbox.puller.note_subscription(&filter, options);
+                    }
                     entries.push(SubscribeEntry { filter, options });
                     codes.push(None);
                 }

@@ -2,7 +2,7 @@
 
 use super::window::Window;
 use crate::Action;
-use base_types::QoS;
+use base_types::{MatchKind, QoS, SubscriptionFilter, SubscriptionOptions};
 use inbox_api::{Entry, packet_id_of};
 use mqtt_codec::Ack;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -26,6 +26,10 @@ pub(crate) enum EarlyAnswer {
 /// lower. On the next connection, messages below the limit carry the DUP flag, because they may have been sent before.
 /// To raise the limit, a commit saves a higher `sent_upto` in the stored session. Each commit allows many more
 /// messages, so that sending rarely waits for a commit.
+///
+/// A QoS 2 message below the limit can't go to another member of its shared subscription. For such a member, the limit
+/// therefore covers only messages that have been read. Otherwise it would cover those that are queued after this node
+/// has failed.
 #[derive(Debug)]
 pub(crate) struct InboxReader {
     /// Sequence number from which the next messages are read.
@@ -36,6 +40,8 @@ pub(crate) struct InboxReader {
     /// `true` once the queue has had a message on this connection. Until then there is nothing to send, so the limit
     /// for sending (`sent_upto`) is not raised.
     stirred: bool,
+    /// `true` once the client may get QoS 2 messages of a shared subscription.
+    takes_jobs: bool,
     pub(crate) ready: VecDeque<Entry>,
     /// Sequence number below which messages are sent with the DUP flag, because an earlier connection may have sent
     /// them.
@@ -73,6 +79,7 @@ impl InboxReader {
             more: true,
             fetching: false,
             stirred: false,
+            takes_jobs: false,
             ready: VecDeque::new(),
             dup_below: sent_upto,
             forgotten_upto,
@@ -83,6 +90,12 @@ impl InboxReader {
             withheld: BTreeSet::new(),
             awaits_confirmation: false,
         }
+    }
+
+    /// Records a subscription of the client.
+    pub(crate) fn note_subscription(&mut self, filter: &SubscriptionFilter, options: SubscriptionOptions) {
+        self.takes_jobs |=
+            options.qos == QoS::ExactlyOnce && filter.kind() == MatchKind::Shared && filter.stream().is_none();
     }
 
     /// Keeps a PUBREC if it may answer a message that an earlier connection has sent, and returns whether it does.
@@ -153,6 +166,8 @@ impl InboxReader {
         for entry in entries {
             if entry.seq >= self.from_seq {
                 self.from_seq = entry.seq + 1;
+                // The session knows nothing of a subscription that an operator has added.
+                self.takes_jobs |= entry.qos == QoS::ExactlyOnce && !entry.groups.is_empty();
                 self.ready.push_back(entry);
             }
         }
@@ -175,14 +190,20 @@ impl InboxReader {
         }
     }
 
-    /// Returns a higher limit for sending (`sent_upto`) to commit, or `None` if no commit is needed yet. `next` is the
+    /// Returns a new limit for sending (`sent_upto`) to commit, or `None` if no commit is needed yet. `next` is the
     /// sequence number of the next message to send.
     pub(crate) fn reserve(&mut self, next: u64) -> Option<u64> {
+        let max = if self.takes_jobs { self.from_seq.max(self.dup_below) } else { u64::MAX };
+        // A higher limit that is still being committed would raise `reserved` again.
+        if self.requested > max && self.reserved == self.requested {
+            (self.reserved, self.requested) = (max, max);
+            return Some(max);
+        }
         let next = self.ready.front().map_or(next, |entry| entry.seq).max(next);
-        if !self.stirred || self.requested >= next.saturating_add(self.ahead) {
+        if !self.stirred || self.requested >= next.saturating_add(self.ahead).min(max) {
             return None;
         }
-        self.requested = next.saturating_add(2 * self.ahead);
+        self.requested = next.saturating_add(2 * self.ahead).min(max);
         Some(self.requested)
     }
 

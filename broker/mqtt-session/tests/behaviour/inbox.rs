@@ -1,8 +1,8 @@
 //! Tests of stored sessions. Some packets may be sent only after the broker has saved a change of the session.
 
 use crate::rig::*;
-use base_types::{Message, QoS, WallMs};
-use inbox_api::{Attached, Commit, Entry};
+use base_types::{Message, QoS, SubscriptionFilter, SubscriptionOptions, WallMs};
+use inbox_api::{Attached, Commit, Entry, GroupId};
 use mqtt_codec::{Packet, Publish, ReasonCode, Version};
 use mqtt_session::{Action, CloseReason, DropReason, Event, OpId, PublishOutcome, Retry};
 use std::sync::Arc;
@@ -55,6 +55,39 @@ fn an_entry_is_not_sent_before_it_is_marked_as_sent() {
     let out = rig.event(Event::Committed(op.unwrap(), Ok(())));
     assert_eq!(delivered(&out), [text(1, false)]);
     assert!(reserve.sent_upto > Some(1));
+}
+
+fn job(seq: u64) -> Entry {
+    Entry { groups: GroupId(1).into(), ..entry(seq, QoS::ExactlyOnce) }
+}
+
+/// If its node fails, a QoS 2 job below the limit can't go to another member.
+#[test]
+fn a_member_with_qos_2_marks_only_queued_messages_as_sent() {
+    let filter = SubscriptionFilter::parse(&"$share/g/jobs".into()).unwrap();
+    let subscriptions = vec![(filter, SubscriptionOptions { qos: QoS::ExactlyOnce, ..Default::default() })];
+    let mut rig = Rig::persistent(Version::V5, Attached { subscriptions, ..fresh_inbox() });
+    rig.event(Event::Fetched(Vec::new()));
+    assert!(matches!(rig.event(Event::Queued)[..], [Action::Fetch { .. }]));
+    let (op, reserve) = commit(&rig.event(Event::Fetched(vec![job(1), job(2)])));
+    assert_eq!(reserve.sent_upto, Some(3));
+    assert_eq!(delivered(&rig.event(Event::Committed(op.unwrap(), Ok(())))), [text(1, false), text(2, false)]);
+}
+
+#[test]
+fn a_client_that_becomes_a_member_with_qos_2_lowers_its_limit_for_sending() {
+    // Only the job shows that an operator has subscribed the client.
+    let subscribe = Event::Packet(Packet::Subscribe(subscribe(1, &["$share/g/jobs"])));
+    for (event, next) in [(subscribe, 1), (Event::Fetched(vec![job(1)]), 2)] {
+        let mut rig = ready();
+        let (op, lowered) = commit(&rig.event(event));
+        assert_eq!(lowered.sent_upto, Some(next));
+        let out = rig.event(Event::Fetched(vec![job(next)]));
+        assert!(delivered(&out).is_empty());
+        let (raised, _) = commit(&out);
+        assert!(delivered(&rig.event(Event::Committed(op.unwrap(), Ok(())))).is_empty());
+        assert_eq!(delivered(&rig.event(Event::Committed(raised.unwrap(), Ok(())))), [text(next, false)]);
+    }
 }
 
 #[test]
