@@ -39,6 +39,8 @@ use tokio_util::sync::CancellationToken;
 pub(crate) const STORE: &str = "dist";
 /// Interval between two checks whether this node has to catch up, or has changes to commit.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Maximum time for which a change waits for the check of the connected clients.
+const ENFORCE_WAIT: Duration = Duration::from_secs(3);
 /// Pause before the next attempt to catch up.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
@@ -57,6 +59,7 @@ pub(crate) struct Metadata {
     range: Range,
     membership: Option<Arc<Membership>>,
     migration: Migration,
+    rechecks: users::Rechecks,
     /// Notified when the view has become unavailable, or has missed a change.
     fell_behind: Notify,
     /// Number of times that this node has failed to get a committed change since it last caught up.
@@ -93,7 +96,7 @@ impl Metadata {
             status: membership.map(|membership| Arc::clone(&membership.status)),
             data_dir: data_dir.to_owned(),
         });
-        users::serve(users, store.view(), node, stop);
+        let rechecks = users::serve(users, store.view(), node, stop);
         let view = Arc::downgrade(store.view());
         node.refresh_access_with(move || view.upgrade().is_some_and(|view| view.refresh().is_ok()));
         let informed = Arc::clone(node);
@@ -105,6 +108,7 @@ impl Metadata {
             range,
             membership: membership.cloned(),
             migration,
+            rechecks,
             fell_behind: Notify::new(),
             missed: Mutex::new(0),
             has_tried: watch::Sender::default(),
@@ -148,6 +152,16 @@ impl Metadata {
         self.refresh();
         self.has_tried.send_replace(true);
         self.wait_for_gossiped().await;
+    }
+
+    /// Waits until the rows in force apply to the connected clients too, or until `ENFORCE_WAIT` has passed.
+    pub(crate) async fn wait_until_enforced(&self) {
+        let enforced = async {
+            self.rechecks.wait().await;
+            // The other tables send their checks at once.
+            self.node.shards_have_delivered().await;
+        };
+        drop(timeout(ENFORCE_WAIT, enforced).await);
     }
 
     /// Returns the alarms that are not conditions of the node.

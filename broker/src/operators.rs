@@ -341,8 +341,10 @@ impl Nodes {
             SetBridge { edit, waiting, bytes } => bridges.set(editor, edit, waiting, bytes).await?,
             RemoveBridge { name } => bridges.remove(editor, &name).await?,
 
-            ApplyChange { pending } =>
-                self.metadata.apply_change(pending.map(|(number, node)| Version { number, node: NodeId(node) })).await,
+            ApplyChange { pending } => {
+                self.metadata.apply_change(pending.map(|(number, node)| Version { number, node: NodeId(node) })).await;
+                self.metadata.wait_until_enforced().await;
+            },
             IsTokenRemoved(token) => recheck::is_removed(self.metadata.view(), &token),
             VoidChanges { changes } => recheck::void_changes(self.metadata.view(), &changes),
             Bans => bans.list(tenant),
@@ -426,7 +428,7 @@ impl management::Cluster for Nodes {
             self.node.events.record_node(self.node.calendar.wall(), EventKind::Changed, text);
         });
         let answer = self.answer_with(&editor, question).await.map_err(|error| editor.doubt_absence(error));
-        let warning = editor.finish().await;
+        let (warning, ()) = tokio::join!(editor.finish(), self.metadata.wait_until_enforced());
         let changed = Changed::new(answer?, warning);
         audit.dismiss();
         Ok(changed)

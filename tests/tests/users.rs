@@ -78,6 +78,29 @@ fn a_user_logs_in_on_every_node_until_he_is_removed_on_one() -> io::Result<()> {
 }
 
 #[test]
+fn a_denied_subscription_gets_no_message_after_the_response_to_the_change() -> io::Result<()> {
+    let (net, scratch) = (Net::loopback(3), TempDir::new()?);
+    let setup = ClusterSetup { arguments: vec![IN_USE.into()], ..ClusterSetup::of(3)? };
+    let cluster = Cluster::start(&net, setup, scratch.path(), LIMIT)?;
+    let mut publisher = Client::connect(cluster.mqtt(0), &named("boss", &add(&cluster, 0, &["boss"])?))?;
+    let mut clients = Vec::new();
+    for (number, name) in ["a", "b", "c", "d", "e", "f"].into_iter().enumerate() {
+        let mut client = Client::connect(cluster.mqtt(number % 2), &named(name, &add(&cluster, 0, &[name])?))?;
+        client.subscribe(&format!("{name}/#"), 1)?;
+        clients.push((name, client));
+    }
+    // Each change follows the check of all clients for the previous one.
+    for (name, client) in &mut clients {
+        let rule = json!({"permission": "deny", "action": "subscribe", "topic": format!("eq {name}/#")});
+        let (status, body) = cluster.ask(0, "PUT /api/v1/users", &json!({"name": name, "acl": [rule]}).to_string())?;
+        assert_eq!(status, 200, "{body}");
+        publisher.publish(&format!("{name}/x"), "secret", 1, false)?;
+        assert!(client.message().is_err(), "{name}");
+    }
+    Ok(())
+}
+
+#[test]
 fn a_ban_applies_on_a_node_without_an_http_port() -> io::Result<()> {
     let mut node = Node::start_default()?;
     assert!(node.run(&["ban", "add", "client", "thief"])?.0);

@@ -9,34 +9,61 @@ use mqtt_auth::{ClusterUsers, UserSource, UsersUnavailable};
 use ring::digest::{SHA256, digest};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
-use tokio::sync::Notify;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
-/// Minimum time between two checks of all clients, so that a script that removes many users does not cause one for
-/// each.
-const RECHECK_INTERVAL: Duration = Duration::from_millis(200);
+/// Maximum pause between two checks of all clients.
+const PAUSE_MAX: Duration = Duration::from_millis(200);
+/// The pause is this many times as long as the check before it, so that frequent changes leave time for messages.
+const PAUSE_FACTOR: u32 = 4;
+
+/// Numbers of the changes to users that affect connected clients.
+#[derive(Clone, Default)]
+pub(super) struct Rechecks {
+    requested: watch::Sender<u64>,
+    done: watch::Sender<u64>,
+}
+
+impl Rechecks {
+    /// Waits until the connected clients have been checked against all changes that the view has reported.
+    pub(super) async fn wait(&self) {
+        let requested = *self.requested.borrow();
+        // The sender lives as long as `self`.
+        drop(self.done.subscribe().wait_for(|done| *done >= requested).await);
+    }
+
+    async fn run(&self, node: &Node) {
+        let mut requests = self.requested.subscribe();
+        while let Ok(requested) = requests.wait_for(|requested| *requested > *self.done.borrow()).await.map(|it| *it) {
+            let began = Instant::now();
+            node.recheck_access();
+            node.shards_have_delivered().await;
+            self.done.send_replace(requested);
+            sleep((began.elapsed() * PAUSE_FACTOR).min(PAUSE_MAX)).await;
+        }
+    }
+}
 
 /// Connects `users` to the view, and applies their changes to connected clients until `stop`.
-pub(super) fn serve(users: ClusterUsers, view: &Arc<View>, node: &Arc<Node>, stop: &CancellationToken) {
+pub(super) fn serve(users: ClusterUsers, view: &Arc<View>, node: &Arc<Node>, stop: &CancellationToken) -> Rechecks {
     users.read_from(Source(Arc::downgrade(view)));
-    let rights_changed = Arc::new(Notify::new());
-    let notifier = Arc::clone(&rights_changed);
+    let rechecks = Rechecks::default();
+    let requested = rechecks.requested.clone();
     view.watch_users(move |touched| {
         let only: Option<Vec<_>> = match touched {
             Touched::Keys(keys) => Some(keys.iter().map(|key| (key.tenant.clone(), key.name.clone())).collect()),
             Touched::All => None,
         };
         if users.changed(only.as_deref()) {
-            notifier.notify_one();
+            requested.send_modify(|number| *number += 1);
         }
     });
-    let (node, stopped) = (Arc::clone(node), stop.clone());
+    let (own, node, stopped) = (rechecks.clone(), Arc::clone(node), stop.clone());
     service("changed users", stop, async move {
-        while stopped.run_until_cancelled(rights_changed.notified()).await.is_some() {
-            node.recheck_access();
-            tokio::time::sleep(RECHECK_INTERVAL).await;
-        }
+        stopped.run_until_cancelled(own.run(&node)).await;
     });
+    rechecks
 }
 
 /// Returns a number that tells apart the users whom one transaction has added. It is stored in wills, so it must be the

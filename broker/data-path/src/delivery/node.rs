@@ -214,8 +214,8 @@ impl Node {
         self.registry.release(id, session);
     }
 
-    /// Waits until each shard has delivered the messages that it has got so far.
-    pub(crate) async fn shards_have_delivered(&self) {
+    /// Waits until each shard has delivered the messages, and executed the commands, that it has got so far.
+    pub async fn shards_have_delivered(&self) {
         let barriers = self.shards.iter().map(|shard| {
             let (passed, barrier) = oneshot::channel();
             shard.send(ShardCommand::Barrier(passed));
