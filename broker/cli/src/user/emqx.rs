@@ -238,7 +238,10 @@ fn json_fields(user: BTreeMap<String, &RawValue>) -> Result<Fields, String> {
             Ok(text) => Ok((name, text)),
             Err(_) => Err(format!("the field {name:?} is not valid Unicode")),
         },
-        text => Ok((name, text.to_owned())),
+        text if name == "is_superuser" || text.starts_with(|first: char| first == '-' || first.is_ascii_digit()) => {
+            Ok((name, text.to_owned()))
+        }
+        _ => Err(format!("the field {name:?} must be a text")),
     };
     user.into_iter().filter(|(_, value)| !["null", "\"\""].contains(&value.get())).map(field).collect()
 }
@@ -299,6 +302,14 @@ mod tests {
             let json = users(&format!(r#"[{{"user_id": {number} , "password_hash": "{HASH}", "salt": {number}}}]"#));
             let csv = users(&format!("user_id,password_hash,salt\n{number},{HASH},{number}\n"));
             assert_eq!((&*json[0].name, &json[0].hash), (number, &csv[0].hash));
+        }
+    }
+
+    #[test]
+    fn a_password_in_a_json_file_must_be_a_text_or_a_number() {
+        for value in ["false", "true", "[]", "{}"] {
+            let error = names(&format!(r#"[{{"user_id": "ann", "password": {value}}}]"#)).unwrap_err();
+            assert!(error.contains("\"password\" must be a text"), "{error}");
         }
     }
 
