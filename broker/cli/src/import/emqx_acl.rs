@@ -51,10 +51,10 @@ pub(super) fn translate(text: &str) -> Result<Translation, Vec<String>> {
     if rules.is_empty() {
         return Err(vec!["the file has no rules".to_owned()]);
     }
-    let all_topics = all_topics(rules.iter().map(|(_, rule)| rule));
+    let reserved = reserved_levels(rules.iter().map(|(_, rule)| rule));
     let (mut yaml, mut errors) = ("# Translated from the acl.conf of EMQX.\nrules:\n".to_owned(), Vec::new());
     for (line, rule) in &rules {
-        match translate_rule(rule, &all_topics) {
+        match translate_rule(rule, &reserved) {
             Ok(translated) => yaml += &format!("  # line {line}\n{translated}"),
             Err(why) => errors.push(format!("line {line}: {why}")),
         }
@@ -77,24 +77,30 @@ pub(super) fn translate(text: &str) -> Result<Translation, Vec<String>> {
     }
 }
 
-/// Returns the filters that stand for the topic `all`. `#` does not match topics that begin with `$`, so these are
-/// added if any rule names them.
-fn all_topics<'a>(rules: impl Iterator<Item = &'a Term>) -> Vec<String> {
-    let mut filters = BTreeSet::from(["#".to_owned(), "$SYS/#".to_owned()]);
+/// Returns the first levels with `$` that the rules name, and `$SYS`. No wildcard matches them in Hermod.
+fn reserved_levels<'a>(rules: impl Iterator<Item = &'a Term>) -> BTreeSet<String> {
+    let mut levels = BTreeSet::from(["$SYS".to_owned()]);
     for rule in rules {
         let Some(Term::List(topics)) = rule.tuple().get(3) else { continue };
         for (topic, _) in topics.iter().filter_map(|it| topic(it).ok()).filter(|(topic, _)| topic.starts_with('$')) {
-            filters.insert(format!("{}/#", topic.split('/').next().unwrap_or_default()));
+            levels.extend(topic.split('/').next().map(str::to_owned));
         }
     }
-    filters.into_iter().filter(|filter| !["$share/#", "$oshare/#"].contains(&filter.as_str())).collect()
+    levels.retain(|level| !["$share", "$oshare"].contains(&level.as_str()));
+    levels
+}
+
+/// Returns the filters that a filter would include if its leading wildcard matched the `reserved` levels too.
+fn below_reserved(filter: &str, reserved: &BTreeSet<String>) -> Vec<(String, bool)> {
+    let rest = if filter == "#" { Some("/#") } else { filter.strip_prefix('+') };
+    rest.iter().flat_map(|rest| reserved.iter().map(move |level| (format!("{level}{rest}"), false))).collect()
 }
 
 /// Returns one or more items of the list `rules`.
-fn translate_rule(rule: &Term, all_topics: &[String]) -> Result<String, String> {
+fn translate_rule(rule: &Term, reserved: &BTreeSet<String>) -> Result<String, String> {
     let all = Term::Atom("all".into());
     let (permission, who, action, topics) = match rule.tuple() {
-        // In EMQX 5.0, this form allows no topics that begin with `$`.
+        // Whether this form allows topics that begin with `$` depends on the version of EMQX.
         [permission, who] if permission.atom() == "allow" => {
             (permission, who, &all, &Term::List(vec![Term::Text("#".into())]))
         }
@@ -108,11 +114,17 @@ fn translate_rule(rule: &Term, all_topics: &[String]) -> Result<String, String> 
     if rule.tuple().len() == 2 && *who != all {
         return Err("a rule for some clients must name an action and topics".to_owned());
     }
-    let topics: Vec<(String, bool)> = match topics {
+    let is_all = *topics == all;
+    let mut topics: Vec<(String, bool)> = match topics {
         Term::List(topics) if !topics.is_empty() => topics.iter().map(topic).collect::<Result<_, _>>()?,
-        topics if *topics == all => all_topics.iter().map(|filter| (filter.clone(), false)).collect(),
+        _ if is_all => vec![("#".to_owned(), false)],
         _ => return Err("the topics must be a list with at least one topic".to_owned()),
     };
+    // Before EMQX 5.8.2, a wildcard in a rule also matches a first level with `$` (`emqx_topic:match`).
+    if is_all || permission == "deny" {
+        let wide = topics.iter().filter(|(_, is_exact)| !is_exact);
+        topics.extend(wide.flat_map(|(filter, _)| below_reserved(filter, reserved)).collect::<Vec<_>>());
+    }
     let mut yaml = String::new();
     for is_exact in [false, true] {
         let topics: Vec<_> = topics.iter().filter(|(_, exact)| *exact == is_exact).map(|(topic, _)| topic).collect();
@@ -292,6 +304,8 @@ mod tests {
 {allow, {username, {re, "^dashboard$"}}, subscribe, ["$SYS/#"]}.
 {allow, {'or', [{username, <<"ann">>}, {clientid, {re, "^lab\\..*"}}]}, all, ["lab/#"]}.
 {deny, {username, "guest"}, all, all}.
+{deny, {username, "visitor"}, all, ["#"]}.
+{deny, {username, "bob"}, all, ["+/secret"]}.
 {deny, all, {publish, [{retain, true}]}, ["live/#"]}.
 {allow, {'and', [{user, {re, "^dev-"}}, {clientid, {re, "^(a|b)$"}}]},
         publish, ["own/${username}/${clientid}"]}.
@@ -304,7 +318,7 @@ mod tests {
     #[test]
     fn translated_rules_decide_like_those_of_emqx() {
         let translation = translate(FILE).unwrap();
-        assert!(translation.is_complete && translation.has_placeholders && translation.rules == 9, "{translation:?}");
+        assert!(translation.is_complete && translation.has_placeholders && translation.rules == 11, "{translation:?}");
         let rules = Rules::parse(&translation.yaml).unwrap();
         for (user, client, action, topic, is_allowed) in [
             ("dashboard", "c", "subscribe", "$SYS/a", true),
@@ -313,6 +327,8 @@ mod tests {
             ("bob", "lab.1", "publish", "lab/a", true),
             ("bob", "labs", "publish", "lab/a", false),
             ("guest", "c", "subscribe", "$aws/a", false),
+            ("visitor", "c", "subscribe", "$aws/a", false),
+            ("bob", "c", "subscribe", "$aws/secret", false),
             ("bob", "c", "subscribe", "$aws/a", true),
             ("bob", "c", "publish", "live/a", true),
             ("bob", "c", "retain", "live/a", false),
