@@ -791,6 +791,22 @@ fn dynamic_security_keeps_out_its_disabled_and_bound_users_whatever_the_rules_bu
 }
 
 #[test]
+fn the_first_provider_with_an_account_decides_whether_its_user_is_disabled() {
+    let files = Files::new(&[], None);
+    files.write("first.json", &json!({"clients": [{"username": "ann"}]}).to_string());
+    let disabled = ["ann", "bob"].map(|name| json!({"username": name, "disabled": true}));
+    files.write("second.json", &json!({"clients": disabled}).to_string());
+    for (order, wanted) in [(["first.json", "second.json"], [true, false]), (["second.json", "first.json"], [false; 2])]
+    {
+        let provider = |name| ProviderSpec { name: "dynamicSecurity".into(), options: json!(files.path(name)) };
+        let access = Access::open(AccessConfig { providers: order.map(provider).into(), ..AccessConfig::default() });
+        let access = access.unwrap();
+        let may_connect = |user| access.shared_permissions(&principal(Some(user), "c")).may_connect();
+        assert_eq!(["ann", "bob"].map(may_connect), wanted);
+    }
+}
+
+#[test]
 fn the_rules_of_the_cluster_do_not_widen_the_anonymous_group_of_dynamic_security() {
     let files = Files::new(&[], None);
     let acls = json!([{"acltype": "publishClientSend", "topic": "a/#", "allow": true}]);

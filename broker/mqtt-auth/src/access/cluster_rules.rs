@@ -1,8 +1,8 @@
 //! Rules of the whole cluster, and how they combine with a client's own rules and with the rules file.
 
-use super::Access;
+use super::{Access, has_accounts};
 use crate::permissions::{Compiled, Origin};
-use crate::{AclError, Permissions, Principal, Rights, Rules, Source};
+use crate::{AclError, Permissions, Principal, Rights, Rules, Source, Standing};
 use base_types::TenantId;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -33,11 +33,10 @@ impl ClusterRules {
 }
 
 /// Snapshot of the rules that all clients of a listener share.
-pub(super) struct SharedRules {
+pub(super) struct SharedRules<'a> {
     pub(super) cluster: Option<Arc<Rules>>,
     pub(super) file: Option<Arc<Rules>>,
-    /// Rules of a provider. Without a rules file, they are also `file`.
-    of_provider: Option<Arc<Rules>>,
+    access: &'a Access,
 }
 
 impl Access {
@@ -56,33 +55,39 @@ impl Access {
     }
 
     /// Returns `None` if the rules of the cluster are unreadable.
-    pub(super) fn shared_rules(&self) -> Option<SharedRules> {
+    pub(super) fn shared_rules(&self) -> Option<SharedRules<'_>> {
         let cluster = match &**self.cluster_rules.load() {
             ClusterRules::Absent => None,
             ClusterRules::Valid(rules) => Some(Arc::clone(rules)),
             ClusterRules::Unreadable => return None,
         };
-        let of_provider = self.providers.iter().find_map(|(_, provider)| provider.rules_for_others());
-        let file = self.rules.as_ref().map(|rules| rules.content()).or_else(|| of_provider.clone());
-        Some(SharedRules { cluster, file, of_provider })
+        let of_provider = || self.providers.iter().find_map(|(_, provider)| provider.rules_for_others());
+        let file = self.rules.as_ref().map(|rules| rules.content()).or_else(of_provider);
+        Some(SharedRules { cluster, file, access: self })
+    }
+
+    /// Returns whether the first account with a client's name is disabled, or is bound to another client id. That keeps
+    /// it out, whatever the provider of its login and the rules.
+    pub(super) fn shuts_out(&self, client: &Principal) -> bool {
+        let Some(user) = client.user.as_deref().filter(|_| client.tenant == TenantId::default()) else { return false };
+        let refuses = |rules: Arc<Rules>| rules.shut_out(client.client.as_str(), user);
+        let refusing = self.providers.iter().position(|(_, provider)| provider.rules_for_others().is_some_and(refuses));
+        refusing.is_some_and(|index| {
+            let mut earlier = self.providers.iter().take(index).filter(|(name, _)| has_accounts(name));
+            !earlier.any(|(_, provider)| matches!(provider.standing(client), Standing::Listed(_)))
+        })
     }
 }
 
-impl SharedRules {
+impl SharedRules<'_> {
     fn in_order(&self) -> impl Iterator<Item = (Source, &Rules)> {
         let both = [(Source::Cluster, &self.cluster), (Source::File, &self.file)];
         both.into_iter().filter_map(|(source, rules)| Some((source, rules.as_deref()?)))
     }
 
-    /// Returns whether a Dynamic Security file keeps this user out, whatever the provider of its login and the rules.
-    pub(super) fn is_shut_out(&self, client: &Principal) -> bool {
-        let user = client.user.as_deref().filter(|_| client.tenant == TenantId::default());
-        self.of_provider.as_ref().zip(user).is_some_and(|(rules, user)| rules.shut_out(client.client.as_str(), user))
-    }
-
     /// Returns the rule that keeps a client from connecting.
     pub(super) fn refusal(&self, rights: &Rights, client: &Principal) -> Option<Origin> {
-        if self.is_shut_out(client) {
+        if self.access.shuts_out(client) {
             return Some(Origin { source: Source::Default, rule: 0 });
         }
         let first = |(source, rules): (Source, &Rules)| {

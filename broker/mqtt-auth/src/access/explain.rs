@@ -80,7 +80,7 @@ impl Access {
         let shut_out =
             || (Source::File, "the Dynamic Security file disables the user, or has another client id".into());
         let (source, rule) = rule
-            .or_else(|| shared.is_shut_out(&client).then(shut_out))
+            .or_else(|| self.shuts_out(&client).then(shut_out))
             .unwrap_or_else(|| (Source::Default, default(attempt, is_allowed, &rights).into()));
         let is_certain =
             is_listed || refusal.is_some() || matches!(attempt, Attempt::Publish(topic, ..) if is_reserved(topic));

@@ -161,7 +161,7 @@ impl Access {
     }
 
     /// Returns the rules of the listeners at which a client may have logged in without being listed.
-    fn unlisted_rules(&self, client: &Principal, listener: ListenerTag) -> impl Iterator<Item = SharedRules> {
+    fn unlisted_rules(&self, client: &Principal, listener: ListenerTag) -> impl Iterator<Item = SharedRules<'_>> {
         let could_log_in = |access: &&Self| access.providers.iter().any(|provider| has_no_list(provider, client));
         let mut listeners = self.own_or_candidates(listener, could_log_in);
         // The provider may be configured only on the client's node.
