@@ -130,8 +130,8 @@ pub(crate) fn entry(allow: bool, topic: &str, client: &str, user: Option<&str>) 
 }
 
 /// Returns the `entry` for each way to read a topic filter. In `caf%c3%a9`, `%c` may be a placeholder or the start of
-/// a percent-encoded byte, so a rule that denies applies to both. One that allows does so only for a whole
-/// character.
+/// a percent-encoded byte, so a rule that denies applies to both. In one that allows, it is a placeholder unless a
+/// whole character follows.
 pub(crate) fn readings(
     allow: bool,
     topic: &str,
@@ -144,7 +144,9 @@ pub(crate) fn readings(
     for (at, _) in topic.match_indices("%c") {
         let is_encoded = match &topic.as_bytes()[at + 2..] {
             [digit, ..] if !allow => digit.is_ascii_hexdigit(),
-            [digit, b'%', b'8' | b'9' | b'a' | b'b', last, ..] => digit.is_ascii_hexdigit() && last.is_ascii_hexdigit(),
+            [digit, b'%', b'8' | b'9' | b'a' | b'b' | b'A' | b'B', last, ..] => {
+                digit.is_ascii_hexdigit() && last.is_ascii_hexdigit()
+            }
             _ => false,
         };
         if is_encoded {
@@ -157,5 +159,5 @@ pub(crate) fn readings(
         }
         entry
     });
-    entry(allow, topic, client, user).into_iter().chain(encoded)
+    entry(allow, topic, client, user).filter(|_| !allow || masked == topic).into_iter().chain(encoded)
 }

@@ -85,7 +85,10 @@ impl TokenRules {
     pub(crate) fn compile(&self, client: &str, user: Option<&str>) -> Compiled {
         let mut compiled = Compiled { subscribe: Some(Vec::new()), ..Compiled::default() };
         let entries = self.rules.iter().zip(1..).flat_map(|(rule, number)| {
-            readings(rule.allow, &rule.topic, client, user, entry).map(move |entry| (rule, number, entry))
+            // `#` doesn't match these topics, and the next rules may allow everything.
+            let system = (!rule.allow && !rule.is_exact && rule.topic == "#")
+                .then(|| Entry::new(false, Pattern::Filter("$SYS/#".into())));
+            readings(rule.allow, &rule.topic, client, user, entry).chain(system).map(move |entry| (rule, number, entry))
         });
         for (rule, number, Entry { allow, pattern, .. }) in entries {
             let exact = match &pattern {
@@ -304,6 +307,21 @@ mod tests {
         let filter = SubscriptionFilter::parse(&"s/#".into()).unwrap();
         let subscribe = LEVELS.map(|level| rights.may_subscribe(&filter, level) != Subscribing::Denied);
         assert_eq!(subscribe, [true, false, false]);
+    }
+
+    #[test]
+    fn a_denial_of_all_topics_includes_those_of_the_broker() {
+        let allow = json!({"permission": "allow", "topics": ["dev/#", "$SYS/broker/uptime"]});
+        let rights = of(&json!([allow, {"permission": "deny", "topic": "#"}]));
+        let filters = ["dev/a", "$SYS/broker/uptime", "$SYS/events/#", "other"];
+        assert_eq!(filters.map(|filter| subscribes(&rights, filter)), [true, true, false, false]);
+    }
+
+    #[test]
+    fn a_percent_encoded_character_in_an_allow_rule_is_no_placeholder() {
+        let rights = of(&json!({"all": ["%c3%a9cole/%c", "caf%c3%A9"]}));
+        let topics = ["%c3%a9cole/c1", "caf%c3%A9", "c13%a9cole/c1", "cafc13%A9"];
+        assert_eq!(topics.map(|topic| publishes(&rights, topic, false)), [true, true, false, false]);
     }
 
     #[test]
