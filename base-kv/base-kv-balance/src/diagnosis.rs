@@ -278,7 +278,7 @@ fn examine(landscape: &Landscape, view: &ReplicaView, wanted: u32, problems: &mu
         learners: view.learners.clone(),
         in_sync,
         lag,
-        tolerates: tolerates(view, &missing, needed),
+        tolerates: tolerates(landscape, view, &missing, needed),
     }
 }
 
@@ -305,11 +305,18 @@ fn has_lost_its_leader(landscape: &Landscape, view: &ReplicaView) -> bool {
 }
 
 /// Counts how many nodes can fail before the range loses its majority. The worst case is assumed: the nodes with the
-/// most working voters fail first.
-fn tolerates(view: &ReplicaView, missing: &[(ReplicaId, NodeId, String)], needed: usize) -> usize {
+/// most working voters fail first. A voter with a full disk doesn't count, because it may stop storing its log.
+fn tolerates(
+    landscape: &Landscape,
+    view: &ReplicaView,
+    missing: &[(ReplicaId, NodeId, String)],
+    needed: usize,
+) -> usize {
     let mut live: BTreeMap<NodeId, usize> = BTreeMap::new();
     for (_, home) in view.voters.iter().filter(|(id, _)| !missing.iter().any(|(other, _, _)| other == *id)) {
-        *live.entry(*home).or_default() += 1;
+        if !landscape.nodes.get(home).is_some_and(|node| node.full) {
+            *live.entry(*home).or_default() += 1;
+        }
     }
     let mut left: usize = live.values().sum();
     let mut counts: Vec<usize> = live.into_values().collect();

@@ -1116,6 +1116,15 @@ fn a_healthy_range_has_no_problems_and_a_tolerance() {
 }
 
 #[test]
+fn a_voter_with_a_full_disk_cannot_replace_a_failed_one() {
+    for (voters, tolerates) in [(&[1_u64, 2, 3][..], 0), (&[1, 2, 3, 4, 5], 1)] {
+        let mut landscape = range(voters.len() as u64, voters, &[]);
+        node(&mut landscape, 3).full = true;
+        assert_eq!(diagnose(&landscape, 5).tolerates, tolerates, "{voters:?}");
+    }
+}
+
+#[test]
 fn what_is_wrong_is_told_with_its_cause() {
     let mut one_dead = range(3, &[1, 2, 3], &[]);
     node(&mut one_dead, 3).liveness = Liveness::Dead(seconds(42));
