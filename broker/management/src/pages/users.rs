@@ -29,8 +29,9 @@ impl Rules {
     fn of(acl: Option<&Value>) -> Self {
         let Some(acl) = acl else { return Self { kind: "acl", ..Self::default() } };
         // A topic that a text area would change stays in JSON.
-        let line =
-            |topic: &Value| topic.as_str().filter(|it| it.trim() == *it && !it.contains('\n')).map(str::to_owned);
+        let line = |topic: &Value| {
+            topic.as_str().filter(|it| it.trim() == *it && !it.contains(['\r', '\n'])).map(str::to_owned)
+        };
         let lines = |key: &str| -> Option<String> {
             let lists = [key, "all"].into_iter().filter_map(|key| acl.get(key)).map(Value::as_array);
             let topics = lists.collect::<Option<Vec<_>>>()?.into_iter().flatten().map(line);
@@ -170,6 +171,8 @@ mod tests {
     fn saved_unchanged(acl: &Value) -> Value {
         let Rules { kind, publish, subscribe, json } = Rules::of(Some(acl));
         let fields = [("rules", kind), ("publish", &publish), ("subscribe", &subscribe), ("json", &json)];
+        // A browser turns a carriage return in a text area into a line break.
+        let fields = fields.map(|(name, text)| (name, text.replace('\r', "\n")));
         let body = form_urlencoded::Serializer::new(String::new()).extend_pairs(fields).finish();
         Rules::typed(&Fields::parse(body.replace("%0A", "%0D%0A").as_bytes())).unwrap()
     }
@@ -181,6 +184,7 @@ mod tests {
             json!({ "pub": [], "sub": [] }),
             json!({ "pub": ["ends with a space "] }),
             json!({ "pub": "single" }),
+            json!({ "pub": ["a\rb"] }),
             json!([{ "permission": "deny", "action": "publish", "topic": "a" }]),
         ] {
             assert_eq!(saved_unchanged(&acl), acl);
