@@ -7,7 +7,7 @@
 //!
 //! If no confirmation comes in time for a marked message, the shard drops it and delivers the unmarked ones behind it.
 //! Once it has caught up, it disconnects the clean sessions that missed a message, so that they read the retained
-//! messages again (P11).
+//! messages again (P11). A member of a shared subscription leaves at once, so that other members get its next jobs.
 //!
 //! Above [`BYTES_HIGH`], the shard counts as congested, so publishers wait. That stops neither the messages that are on
 //! their way nor those from the retained message store, so above [`BYTES_MAX`] it drops new ones in the same way (P6).
@@ -21,7 +21,9 @@ use crate::delivery::live::{SessionRef, Target};
 use crate::delivery::mailbox::{Authorize, ShardCommand};
 use crate::records::counters;
 use base_types::Message;
+use inbox_api::WillFate;
 use management::Condition;
+use mqtt_codec::ReasonCode;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -154,7 +156,7 @@ impl Shard {
         self.begin_catch_up();
         let withheld = &self.withheld;
         if withheld.bytes.get() > BYTES_MAX {
-            return self.drop_withheld(target.session);
+            return self.drop_withheld(&target);
         }
         let waiting = Waiting { message: withheld.keep(message), target, authorize, since };
         withheld.messages.borrow_mut().entry(waiting.target.session).or_default().push(waiting);
@@ -261,7 +263,7 @@ impl Shard {
                 let message = self.withheld.release(message);
                 match authorize {
                     Authorize::AtOnce => self.deliver(at, &message, target, &mut Frames::new(1)),
-                    Authorize::AfterCatchUp => self.drop_withheld(session),
+                    Authorize::AfterCatchUp => self.drop_withheld(&target),
                 }
             }
             if !messages.is_empty() {
@@ -271,12 +273,15 @@ impl Shard {
         self.mailbox.set_withholds_much(self.withheld.is_high());
     }
 
-    fn drop_withheld(&self, session: SessionRef) {
-        let Some(conn) = self.find(session) else { return self.count_dropped(counters::UNAVAILABLE, 1) };
+    fn drop_withheld(&self, target: &Target) {
+        let Some(conn) = self.find(target.session) else { return self.count_dropped(counters::UNAVAILABLE, 1) };
         let mut conn = conn.borrow_mut();
         conn.rare().has_missed = true;
         self.withheld.has_missed.set(true);
         self.report_dropped(&conn, counters::UNAVAILABLE, 1);
+        if target.group.is_some() && conn.subscribes_live() {
+            self.node.disconnect(target.session, ReasonCode::ServerBusy, WillFate::Publish);
+        }
     }
 }
 

@@ -202,6 +202,21 @@ async fn without_a_confirmation_qos_0_continues_and_a_client_that_missed_a_messa
 }
 
 #[tokio::test]
+async fn a_member_that_misses_a_job_leaves_its_group_without_a_confirmation() {
+    let (cluster, mut device) = start(PATIENT).await;
+    device.unsubscribe("t").await;
+    device.subscribe("$share/g/t", QoS::AtLeastOnce).await;
+    fall_behind(&cluster, |_| {});
+    cluster.members[0].node.set_access_changes(1);
+    let mut publisher = cluster.connect(0, clean(Version::V5, "publisher")).await;
+    publisher.publish(publish("t", "job", QoS::AtLeastOnce, 1)).await;
+    forward(&cluster, "unrelated").await;
+    cluster.skip(Duration::from_secs(61));
+    let end = device.read().await;
+    assert!(matches!(&end, Some(Packet::Disconnect(it)) if it.reason_code == ReasonCode::ServerBusy), "{end:?}");
+}
+
+#[tokio::test]
 async fn a_message_that_arrives_at_the_end_of_a_long_wait_is_delivered() {
     let (cluster, mut device) = start(PATIENT).await;
     fall_behind(&cluster, |_| {});
