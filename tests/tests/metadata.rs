@@ -352,7 +352,7 @@ fn a_tenant_stays_within_its_limits_and_leaves_nothing_to_its_successor() -> io:
     events_after_visit(&node, &acme, "old-pump")?;
 
     enable(false)?;
-    assert_eq!(acme.get("users/first")?.0, 200);
+    assert_eq!([acme.get("users/first")?.0, acme.get("tokens")?.0], [200; 2]);
     let (status, text) = acme.ask("DELETE /api/v1/users/first", &Value::Null)?;
     assert!(status == 403 && text.contains("can only read"), "{status} {text}");
 

@@ -40,7 +40,11 @@ pub(crate) fn enter(
     needs: Role,
     named: Option<String>,
 ) -> Result<(Caller, Arc<Management>), Problem> {
-    let caller = management.gate.open_for_tenants(needs, address(parts)?, &parts.headers)?;
+    let (gate, peer) = (&management.gate, address(parts)?);
+    let caller = match parts.method.is_safe() {
+        true => gate.open_for_reading(needs, peer, &parts.headers)?,
+        false => gate.open_for_tenants(needs, peer, &parts.headers)?,
+    };
     in_tenant(caller, management, named)
 }
 

@@ -294,15 +294,24 @@ impl Gate {
     /// # Errors
     /// Returns the reason for the refusal, which is also the HTTP response.
     pub fn open_for_tenants(&self, needs: Role, address: SocketAddr, headers: &HeaderMap) -> Result<Caller, Denied> {
-        let caller = self.caller(address, headers)?;
-        if caller.role < needs {
-            return Err(Denied::Role { name: caller.name, has: caller.role, needs });
-        }
+        let caller = self.open_for_reading(needs, address, headers)?;
         let is_disabled = |tenant: &&String| self.tokens.get().is_some_and(|tokens| tokens.is_disabled(tenant));
         match caller.tenant.as_ref().filter(|_| needs > Role::View).filter(is_disabled) {
             Some(tenant) => Err(Denied::Disabled { tenant: tenant.clone() }),
             None => Ok(caller),
         }
+    }
+
+    /// Like [`Self::open_for_tenants`], for a request that changes nothing. Accepts the token of a disabled tenant.
+    ///
+    /// # Errors
+    /// Returns the reason for the refusal, which is also the HTTP response.
+    pub fn open_for_reading(&self, needs: Role, address: SocketAddr, headers: &HeaderMap) -> Result<Caller, Denied> {
+        let caller = self.caller(address, headers)?;
+        if caller.role < needs {
+            return Err(Denied::Role { name: caller.name, has: caller.role, needs });
+        }
+        Ok(caller)
     }
 
     /// Returns whether the access of a request depends on the tokens that operators have created.
