@@ -129,9 +129,9 @@ pub(crate) fn entry(allow: bool, topic: &str, client: &str, user: Option<&str>) 
     Some(Entry::new(allow, pattern))
 }
 
-/// Returns the `entry` for each way to read a topic filter. In `caf%c3%a9`, `%c` may be a placeholder or the start of
-/// a percent-encoded byte, so a rule that denies applies to both. In one that allows, it is a placeholder unless a
-/// whole character follows.
+/// Returns the `entry` for each way to read a topic filter. In `caf%c3%a9`, `%c` is part of a percent-encoded
+/// character. In `%cafe`, it may be a placeholder or the start of a percent-encoded byte, so a rule that denies applies
+/// to both.
 pub(crate) fn readings(
     allow: bool,
     topic: &str,
@@ -139,25 +139,37 @@ pub(crate) fn readings(
     user: Option<&str>,
     entry: fn(bool, &str, &str, Option<&str>) -> Option<Entry>,
 ) -> impl Iterator<Item = Entry> + use<> {
-    // No topic filter or inserted name contains a null character, so it can stand in for a literal `%`.
-    let mut masked = topic.to_owned();
-    for (at, _) in topic.match_indices("%c") {
-        let is_encoded = match &topic.as_bytes()[at + 2..] {
-            [digit, ..] if !allow => digit.is_ascii_hexdigit(),
-            [digit, b'%', b'8' | b'9' | b'a' | b'b' | b'A' | b'B', last, ..] => {
-                digit.is_ascii_hexdigit() && last.is_ascii_hexdigit()
-            }
-            _ => false,
-        };
-        if is_encoded {
-            masked.replace_range(at..=at, "\0");
-        }
-    }
-    let encoded = (masked != topic).then(|| entry(allow, &masked, client, user)).flatten().map(|mut entry| {
-        if let Pattern::Filter(filter) = &mut entry.pattern {
+    let read = |masked: &str| {
+        let mut entry = entry(allow, masked, client, user)?;
+        if let Pattern::Filter(filter) = &mut entry.pattern
+            && filter.contains('\0')
+        {
             *filter = filter.replace('\0', "%").into();
         }
-        entry
-    });
-    entry(allow, topic, client, user).filter(|_| !allow || masked == topic).into_iter().chain(encoded)
+        Some(entry)
+    };
+    let usual = mask(topic, is_character);
+    let other = (!allow).then(|| mask(&usual, |rest| rest.first().is_some_and(u8::is_ascii_hexdigit)));
+    read(&usual).into_iter().chain(other.filter(|other| *other != usual).and_then(|other| read(&other)))
+}
+
+/// Returns whether the names of a client can be inserted into the first of the [`readings`] of a topic filter.
+pub(crate) fn fits_names(topic: &str, client: &str, user: Option<&str>) -> bool {
+    substitute(&mask(topic, is_character), client, user).is_ok()
+}
+
+/// Returns whether the text after `%c` completes a percent-encoded character of UTF-8.
+fn is_character(rest: &[u8]) -> bool {
+    matches!(rest, [digit, b'%', b'8' | b'9' | b'a' | b'b' | b'A' | b'B', last, ..]
+        if digit.is_ascii_hexdigit() && last.is_ascii_hexdigit())
+}
+
+/// Replaces the `%` of each `%c` that `is_encoded` selects by the text after it. A null character stands in for it,
+/// because no topic filter or inserted name contains one.
+fn mask(topic: &str, is_encoded: fn(&[u8]) -> bool) -> String {
+    let mut masked = topic.to_owned();
+    for (at, _) in topic.match_indices("%c").filter(|(at, _)| is_encoded(&topic.as_bytes()[at + 2..])) {
+        masked.replace_range(at..=at, "\0");
+    }
+    masked
 }

@@ -1,9 +1,9 @@
 //! Access rules in a token, in the two forms of EMQX.
 
 use crate::RuleText;
-use crate::pattern::{Pattern, substitute};
+use crate::pattern::Pattern;
 use crate::permissions::{Compiled, Entry, FilterEntry, Filters, Kinds};
-use crate::rule::{entry, readings};
+use crate::rule::{entry, fits_names, readings};
 use base_types::{QoS, TopicFilter};
 use serde_json::Value;
 
@@ -93,7 +93,7 @@ impl TokenRules {
         for (rule, number, Entry { allow, pattern, .. }) in entries {
             let exact = match &pattern {
                 // A widened pattern stands for many filters.
-                Pattern::Filter(filter) if rule.is_exact && substitute(&rule.topic, client, user).is_ok() => {
+                Pattern::Filter(filter) if rule.is_exact && fits_names(&rule.topic, client, user) => {
                     Some(filter.clone())
                 }
                 _ => None,
@@ -322,6 +322,18 @@ mod tests {
         let rights = of(&json!({"all": ["%c3%a9cole/%c", "caf%c3%A9"]}));
         let topics = ["%c3%a9cole/c1", "caf%c3%A9", "c13%a9cole/c1", "cafc13%A9"];
         assert_eq!(topics.map(|topic| publishes(&rights, topic, false)), [true, true, false, false]);
+    }
+
+    #[test]
+    fn a_client_id_with_a_slash_widens_no_rule_with_a_percent_encoded_character() {
+        let of = |claim| {
+            let rules = TokenRules::parse(&claim).unwrap().compile("a/b", None);
+            Permissions::ruled(1, true, rules)
+        };
+        let denies = of(json!([{"permission": "deny", "topic": "caf%c3%a9"}, {"permission": "allow", "topic": "#"}]));
+        assert_eq!(["caf%c3%a9", "other"].map(|topic| publishes(&denies, topic, false)), [false, true]);
+        let exact = of(json!({"all": ["eq caf%c3%a9/#"]}));
+        assert!(subscribes(&exact, "caf%c3%a9/#") && !publishes(&exact, "caf%c3%a9/x", false));
     }
 
     #[test]
