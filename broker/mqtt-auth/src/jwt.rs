@@ -227,6 +227,9 @@ impl Provider for Jwt {
     async fn login(&self, info: &ConnectInfo) -> Answer {
         let field = self.field(info).unwrap_or_default();
         let Some(token) = Token::parse(field) else {
+            if info.username.is_none() && field.is_empty() && info.password.as_deref().is_some_and(Token::is_meant) {
+                return Answer::NotMine(Some("the token is in the password, where this provider doesn't read it"));
+            }
             let why = "the token is malformed, for example by a newline or padding, or has a `crit` header";
             return Answer::NotMine(Token::is_meant(field).then_some(why));
         };

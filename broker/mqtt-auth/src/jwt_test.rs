@@ -107,6 +107,13 @@ async fn a_token_that_no_provider_knows_is_refused_also_without_a_username() {
 }
 
 #[tokio::test]
+async fn a_token_in_the_wrong_field_does_not_make_its_client_anonymous() {
+    let (jwt, _file) = jwt(json!({"from": "username"}), SECRET);
+    let misplaced = ConnectInfo { username: None, ..info(&with_secret(&json!({"sub": "ann"}))) };
+    assert!(matches!(jwt.login(&misplaced).await, Answer::NotMine(Some(_))));
+}
+
+#[tokio::test]
 async fn a_wrong_token_is_refused_with_its_reason() {
     let options = json!({"issuer": "id", "audience": "mqtt", "claims": {"dev": "%c"}});
     let (jwt, _file) = jwt(options, SECRET);
