@@ -239,6 +239,9 @@ pub(super) fn leave_group(site: &mut Site<'_>) -> io::Result<()> {
     if site.step.is("jobs", "retried") {
         return super::groups::end_before_retry(site);
     }
+    if site.step.is("jobs", "after-crash") {
+        return super::groups::end_after_crash(site);
+    }
     if site.step.is("qos", "2") {
         return super::groups::end_sessions(site);
     }

@@ -328,7 +328,12 @@ pub(super) static KINDS: &[Kind] = &[
         &[("limit", &["kept", "raised", "lowered", "memory"]), ("then", &["nothing", "upgrade-check"])],
     ),
     action("restart-with-own-rules", Queues, accounting::restart_with_own_rules, &[]),
-    action("leave-group", Queues, accounting::leave_group, &[("qos", &["1", "2"]), ("jobs", &["queued", "retried"])]),
+    action(
+        "leave-group",
+        Queues,
+        accounting::leave_group,
+        &[("qos", &["1", "2"]), ("jobs", &["queued", "retried", "after-crash"])],
+    ),
     action(
         "bridge",
         Queues,

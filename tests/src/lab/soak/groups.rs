@@ -340,6 +340,33 @@ pub(super) fn end_before_retry(site: &mut Site<'_>) -> io::Result<()> {
     group.collect(site, &[WORKER], |_, _| Ok(Vec::new()))
 }
 
+/// Kills the node of an idle member, publishes jobs before the cluster has noticed, and ends the member's session. It
+/// can't have been sent any of them, so the worker must get them all.
+pub(super) fn end_after_crash(site: &mut Site<'_>) -> io::Result<()> {
+    let group = site.without_fault(|site| {
+        let group = Group::open(site)?;
+        // An election would delay the jobs.
+        let mut nodes = site.draw_members(site.members.len());
+        nodes.sort_by_cached_key(|node| ["inbox", "dist"].map(|store| site.cluster.leads(*node, store)));
+        let mqtt = site.cluster.mqtt(nodes[0]);
+        let _member = group.retry(site, move |group, _, _| {
+            let mut member = group.connect_leaver(mqtt)?;
+            join(&mut member, 2)?;
+            // After its first message, a connection asks for the store's permission to send more.
+            member.subscribe(LEAVER, 1)?;
+            member.publish(LEAVER, "first", 1, false)?;
+            member.message().and_then(|_| member.drain()).map(|_| member)
+        })?;
+        site.pass(TAKES_EFFECT)?;
+        site.strike(FaultKind::Kill, nodes[0], site.tolerable(Duration::from_secs(10)))?;
+        group.queue(site, 40)?;
+        site.end_fault().map(|()| group)
+    })?;
+    group.collect(site, &[WORKER], |group, mqtt| {
+        Ok(vec![login(mqtt, &group.tenant, Connect::clean(Level::V5, LEAVER))?])
+    })
+}
+
 /// Ends the session of a member with jobs, brings it back with its earlier queue, and ends it again with new jobs. The
 /// worker must get these too, although its range remembers other jobs from the same places in that queue.
 pub(super) fn end_revived_session(site: &mut Site<'_>) -> io::Result<()> {
