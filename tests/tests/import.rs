@@ -116,6 +116,17 @@ fn the_data_goes_to_the_wanted_tenant() -> io::Result<()> {
 }
 
 #[test]
+fn a_session_with_the_client_id_of_a_bridge_is_left_out() -> io::Result<()> {
+    let node = Node::start(NodeSetup::default())?;
+    let session = json!({"number": 1, "clientId": "$bridge/up", "state": {"expirySeconds": 600}});
+    let data = json!({"source": "0123456789abcdef", "sessions": [session]});
+    let (status, result) = node.ask("POST /api/v1/import", &[], &data.to_string())?;
+    assert!(status == 200 && result.contains("reserved for bridges"), "{status} {result}");
+    assert!(!node.run(&["client", "$bridge/up"])?.0);
+    Ok(())
+}
+
+#[test]
 fn a_shorter_maximum_expiry_applies_from_the_import_on() -> io::Result<()> {
     const DAY: u64 = 86_400;
     let node = Node::start(NodeSetup::default())?;

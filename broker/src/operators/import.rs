@@ -75,7 +75,12 @@ impl Nodes {
             Ok(found.filter(|message| self.fits(tenant, message, is_retained, &mut left_out)).map(Arc::new).collect())
         };
         let (retained, published) = (messages(&data.retained, true)?, messages(&data.published, false)?);
-        let sessions = data.sessions.into_iter().map(|session| self.session_of(tenant, source, session, &mut left_out));
+        let (reserved, sessions): (Vec<_>, Vec<_>) =
+            data.sessions.into_iter().partition(|session| session.client_id.starts_with(ClientId::BRIDGE));
+        for ForeignSession { client_id, .. } in reserved.iter().filter(|session| session.state.is_some()) {
+            left_out.push(format!("the session of client {client_id:?}: such client IDs are reserved for bridges"));
+        }
+        let sessions = sessions.into_iter().map(|session| self.session_of(tenant, source, session, &mut left_out));
         let sessions: Vec<ImportedSession> = sessions.collect::<Result<_, _>>()?;
 
         check_conditions(&self.node, Entrance::Import).await?;
