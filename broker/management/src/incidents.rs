@@ -415,7 +415,7 @@ pub fn advice(cause: &str) -> &'static str {
         "banned" => "Remove the ban if it is no longer needed.",
         "node_away" => "Check the network between the nodes. Use QoS 1 if messages must outlast a reconnect.",
         "route_lost" => "Recover all stores together, with `hermod recover` and without `--store`.",
-        "unavailable" => "Start the nodes that don't answer: a majority of the copies of each store must work.",
+        "unavailable" => "Start the nodes that don't answer, and free full disks; `hermod status` names both.",
         "server_unavailable" => {
             "Start the nodes that don't answer. If another service checks the logins, make sure that it answers."
         }
