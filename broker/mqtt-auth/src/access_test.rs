@@ -803,6 +803,9 @@ fn the_first_provider_with_an_account_decides_whether_its_user_is_disabled() {
         let access = access.unwrap();
         let may_connect = |user| access.shared_permissions(&principal(Some(user), "c")).may_connect();
         assert_eq!(["ann", "bob"].map(may_connect), wanted);
+        // Nothing would check such a client again if the earlier account were removed from the cluster.
+        let accepted = Some(Acceptance { provider: Some(2), ..Default::default() });
+        assert!(!access.shared_permissions(&Principal { accepted, ..principal(Some("ann"), "c") }).may_connect());
     }
 }
 

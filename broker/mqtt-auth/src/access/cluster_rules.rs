@@ -66,15 +66,18 @@ impl Access {
         Some(SharedRules { cluster, file, access: self })
     }
 
-    /// Returns whether the first account with a client's name is disabled, or is bound to another client id. That keeps
-    /// it out, whatever the provider of its login and the rules.
+    /// Returns whether a Dynamic Security file disables a client's user, or binds it to another client id. That keeps
+    /// the client out, whatever the rules, unless it has logged in to an account of an earlier provider.
     pub(super) fn shuts_out(&self, client: &Principal) -> bool {
         let Some(user) = client.user.as_deref().filter(|_| client.tenant == TenantId::default()) else { return false };
         let refuses = |rules: Arc<Rules>| rules.shut_out(client.client.as_str(), user);
         let refusing = self.providers.iter().position(|(_, provider)| provider.rules_for_others().is_some_and(refuses));
         refusing.is_some_and(|index| {
-            let mut earlier = self.providers.iter().take(index).filter(|(name, _)| has_accounts(name));
-            !earlier.any(|(_, provider)| matches!(provider.standing(client), Standing::Listed(_)))
+            let mut earlier = self.providers.iter().enumerate().take(index).filter(|(_, (name, _))| has_accounts(name));
+            !earlier.any(|(index, (_, provider))| match &client.accepted {
+                Some(accepted) => accepted.provider == Some(index),
+                None => matches!(provider.standing(client), Standing::Listed(_)),
+            })
         })
     }
 }
