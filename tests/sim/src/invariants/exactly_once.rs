@@ -49,7 +49,8 @@ pub(crate) fn check(history: &History) -> Vec<String> {
     wrong
 }
 
-fn was_forgotten(history: &History, message: &Published) -> bool {
+/// Returns whether a recovery may have made the broker forget the packet ID of a message that waited for its PUBREC.
+pub(super) fn was_forgotten(history: &History, message: &Published) -> bool {
     let mut unproven = history.recoveries.iter().filter(|it| it.store == SESSIONS && it.report.lost_at_most != Some(0));
     unproven.any(|recovery| message.first_sent_at < recovery.at && message.acked_at.is_none_or(|at| at >= recovery.at))
 }

@@ -1,7 +1,8 @@
-//! A stream has each acknowledged message (promise P1), and each QoS 2 message once. Its group gets all of them, and
-//! all again after it was moved to the beginning.
+//! A stream has each acknowledged message (promise P1), and each QoS 2 message once, with the same exception as a
+//! queue. Its group gets all of them, and all again after it was moved to the beginning.
 
-use crate::history::History;
+use super::exactly_once::was_forgotten;
+use crate::history::{History, Published};
 use base_types::QoS;
 use hermod_data_path::sim::BOUND;
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,7 +19,8 @@ pub(crate) fn missing(history: &History) -> Vec<String> {
 
 pub(crate) fn check(history: &History) -> Vec<String> {
     let mut places = BTreeMap::<_, BTreeSet<_>>::new();
-    for read in history.streamed.iter().filter(|read| history.published[&read.message].qos == QoS::ExactlyOnce) {
+    let is_exact = |message: &Published| message.qos == QoS::ExactlyOnce && !was_forgotten(history, message);
+    for read in history.streamed.iter().filter(|read| is_exact(&history.published[&read.message])) {
         places.entry(read.message).or_default().insert(read.place);
     }
     let twice = places.iter().filter(|(_, places)| places.len() > 1);
