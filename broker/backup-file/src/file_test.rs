@@ -118,6 +118,21 @@ fn a_backup_is_read_as_it_was_written() {
 }
 
 #[test]
+fn a_job_that_is_set_aside_never_counts_as_sent_at_qos_2() {
+    let mut records = samples();
+    let Record::Session(part) = &mut records[4] else { panic!("the samples have changed") };
+    let job = &mut part.messages[0];
+    (job.qos, job.groups) = (QoS::ExactlyOnce, inbox_api::GroupId(1).into());
+    job.groups.set_aside();
+    for (with_groups, wanted) in [(true, (QoS::ExactlyOnce, true)), (false, (QoS::AtLeastOnce, false))] {
+        let mut encoded = Vec::new();
+        records[4].encode(&mut encoded, with_groups);
+        let Some(Ok(Record::Session(part))) = crate::records(encoded.into()).next() else { panic!() };
+        assert_eq!((part.messages[0].qos, part.messages[0].groups.is_set_aside()), wanted);
+    }
+}
+
+#[test]
 fn only_format_2_has_the_shared_subscriptions_that_have_chosen_a_message() {
     let mut groups = Groups::default();
     for text in ["$share/g/a/#", "$oshare/h/a/b"] {

@@ -302,7 +302,9 @@ impl SessionPart {
             put_varint(out, entry.seq);
             let unshared = if entry.groups == Groups::NONE { UNSHARED } else { 0 };
             let shared = if with_groups && !entry.groups.is_empty() { SHARED } else { 0 };
-            out.push(u8::from(entry.qos) | unshared | shared | if entry.retain { RETAIN } else { 0 });
+            // Without its mark, a QoS 2 job that is set aside would count as sent, and could go to no other member.
+            let max = if shared == 0 && entry.groups.is_set_aside() { QoS::AtLeastOnce } else { QoS::ExactlyOnce };
+            out.push(u8::from(entry.qos.min(max)) | unshared | shared | if entry.retain { RETAIN } else { 0 });
             if shared != 0 {
                 entry.groups.encode_to(out);
             }
