@@ -597,6 +597,15 @@ fn a_restore_of_another_part_does_not_complete_a_half_restored_stream() -> io::R
 
 #[test]
 fn the_deletion_of_a_tenant_stops_its_restore_until_that_is_repeated() -> io::Result<()> {
+    delete_during_restore(&["tenant:acme"])
+}
+
+#[test]
+fn the_deletion_of_a_tenant_stops_a_full_restore_until_that_is_repeated() -> io::Result<()> {
+    delete_during_restore(&[])
+}
+
+fn delete_during_restore(only: &[&str]) -> io::Result<()> {
     let node = Node::start_default()?;
     let data = concat!(env!("CARGO_MANIFEST_DIR"), "/../broker/cli/testdata/mosquitto-2.1.2.db");
     run(&node, &["import", data, "--tenant", "acme"])?;
@@ -614,10 +623,14 @@ fn the_deletion_of_a_tenant_stops_its_restore_until_that_is_repeated() -> io::Re
         let [retained, sessions] = ["retained", "sessions"].map(|command| node.run(&[command, "--tenant", "acme"]));
         Ok([retained?.1.contains("site/kept"), sessions?.1.contains("old")])
     };
-    let wanted = br#"{ "backup": "1", "atMillis": 1, "only": ["tenant:acme"] }"#;
+    let wanted = json!({ "backup": "1", "atMillis": 1, "only": only }).to_string();
     run(&node, &["tenant", "delete", "acme", "--yes"])?;
-    for _ in 0..2 {
-        let begun: serde_json::Value = serde_json::from_str(&ask("POST /api/v1/restore", wanted)?.1)?;
+    for is_reused in [false, false, true] {
+        if is_reused {
+            run(&node, &["tenant", "set", "acme", "Enabled=new"])?;
+        }
+        let begun: serde_json::Value = serde_json::from_str(&ask("POST /api/v1/restore", wanted.as_bytes())?.1)?;
+        assert_eq!(begun["warning"].as_str().is_some_and(|it| it.contains("earlier tenant")), is_reused, "{begun}");
         let put = format!("PUT /api/v1/restore/{}", begun["run"].as_str().unwrap_or_default());
         assert_eq!(ask(&put, &all)?.0, 200);
         assert_eq!(has_data()?, [true; 2]);

@@ -5,7 +5,7 @@
 
 use super::deleted_data::is_record;
 use super::editor::{DELETED, REUSED, deletion_of};
-use base_types::{TenantId, WallMs};
+use base_types::{NodeId, TenantId, WallMs};
 use management::AskError;
 use metadata_store::{Key, Row, Scope, Store, Table, Version, View};
 use serde::{Deserialize, Serialize};
@@ -40,6 +40,19 @@ impl Deletions {
     /// Returns a text that identifies each deletion.
     pub(crate) fn ids(&self) -> Vec<String> {
         self.0.iter().map(|(_, version)| format!("{}-{}", version.node.0, version.number)).collect()
+    }
+
+    /// Returns the names of the deleted tenants.
+    pub(crate) fn tenants(&self) -> BTreeSet<String> {
+        self.0.iter().map(|(tenant, _)| tenant.clone()).collect()
+    }
+
+    /// Varies the random number of a restore with each deletion of a tenant. Under the earlier number, the session
+    /// store would skip the sessions that the deletion has removed.
+    pub(crate) fn number_for(&self, tenant: &TenantId, restore: u64) -> u64 {
+        let first = (tenant.as_str().to_owned(), Version { number: 0, node: NodeId(0) });
+        let own = self.0.range(first..).take_while(|(name, _)| name == tenant.as_str());
+        own.fold(restore, |number, (_, version)| number.wrapping_add(version.number))
     }
 
     /// Fails if a deletion is not among the `earlier` ones. `what` names the writer, such as "restore".

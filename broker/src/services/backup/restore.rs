@@ -298,12 +298,15 @@ impl Backups {
             replaced.resume_expiry(&self.node).await.map_err(|error| AskError::Failed(error.to_string()))?;
         }
         let deletions = self.deletions(&progress).await?;
-        // Under the old number, the stores would skip the sessions that a deletion of the tenant has removed since.
+        // Under the old number, the stores would skip the sessions that a deletion of the tenant has removed since. A
+        // full restore keeps its number for the other tenants, whose wills it would otherwise repeat.
         let is_undone = !progress.is_whole()
             && progress.deletions.as_ref().is_some_and(|earlier| deletions.refuse_new(earlier, "restore").is_err());
         let goes_on = progress.run != fresh && !is_undone;
         let run = if goes_on { progress.run.clone() } else { fresh };
-        let warning = self.warn_of_reuse(&progress);
+        let tenants = if progress.is_whole() { deletions.tenants() } else { [progress.tenant()].into() };
+        let warnings = tenants.iter().filter_map(|tenant| self.warn_of_reuse(&progress, tenant));
+        let warning = warnings.reduce(|all, next| format!("{all}; {next}"));
         self.note_restore(Progress { run: run.clone(), deletions: Some(deletions), ..progress }).await?;
         Ok(Restore { run, goes_on, warning })
     }
@@ -321,12 +324,11 @@ impl Backups {
         })
     }
 
-    /// Logs and returns a warning if a partial restore may give the data of a deleted tenant to a new one.
-    fn warn_of_reuse(&self, progress: &Progress) -> Option<String> {
-        let tenant = progress.tenant();
+    /// Logs and returns a warning if a restore may give the data of a deleted tenant to a new one.
+    fn warn_of_reuse(&self, progress: &Progress, tenant: &str) -> Option<String> {
         // A backup has the time of the cluster's clock, and a deletion that of the calendar.
         let made = WallMs(progress.wanted.at_millis.min(self.node.date_of(progress.wanted.at_millis)));
-        if progress.is_whole() || !is_reused_since(self.store.view(), &tenant, made) {
+        if !is_reused_since(self.store.view(), tenant, made) {
             return None;
         }
         let warning = format!(
@@ -334,9 +336,9 @@ impl Backups {
              restored data belongs to the earlier tenant. If the name now belongs to someone else, remove the restored \
              data, users and tokens, or run `hermod tenant delete {}` and restore a backup of the new tenant from \
              before this restore",
-            shell(&tenant)
+            shell(tenant)
         );
-        warn!(tenant = tenant.as_str(), backup = progress.wanted.backup.as_str(), "{warning}");
+        warn!(tenant, backup = progress.wanted.backup.as_str(), "{warning}");
         Some(warning)
     }
 
@@ -437,7 +439,9 @@ impl Backups {
         let with_wills = sessions.iter().filter(|it| it.state.as_ref().is_some_and(|state| state.will.is_some()));
         let with_wills = with_wills.map(|it| &it.inbox).chain(wills.iter().map(|(client, ..)| client));
         let connected = self.connected(with_wills.filter(|_| is_whole).cloned().collect()).await;
+        let deletions = progress.deletions.as_ref().filter(|_| is_whole);
         for session in &mut sessions {
+            session.source = deletions.map_or(source, |it| it.number_for(&session.inbox.tenant, source));
             let is_known = self.node.inbox.incarnation(&session.inbox).is_some();
             let Some(state) = &mut session.state else { continue };
             state.owner = self.node.owner_for_import(&session.inbox, &state.owner);
