@@ -137,7 +137,8 @@ pub struct RecoveryReport {
     /// 0 if the `survivor` provably has all of them, and `None` if it had neither applied any write nor seen a
     /// working majority since it started. Otherwise it is the sum of two estimates:
     ///
-    /// - the writes in the log entries that a lost member had according to `known`, and that the `survivor` lacks;
+    /// - the writes in the log entries that the `survivor` lacks, and that a lost member had according to `known`, or a
+    ///   leader had reported as committed;
     /// - the seconds since the `survivor` last had contact with a working majority, multiplied by an assumed rate:
     ///   twice the writes of the busiest second in the last minute of contact, but at least 100 writes per second.
     pub lost_at_most: Option<u64>,

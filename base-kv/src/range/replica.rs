@@ -29,7 +29,7 @@ use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{LinearizerOption, ReadPolicy, ServerState};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::{Notify, watch};
@@ -59,6 +59,8 @@ pub(crate) struct Replica {
     /// Measures for how long a majority of the Raft group has worked without a break.
     pub(crate) majority_clock: MajorityClock,
     pub(super) growth: Growth,
+    /// Highest log index that a leader has reported as committed. This replica may not have that entry yet.
+    pub(super) leader_commit: AtomicU64,
     pub(super) started: WallMs,
     /// Log positions of the voters. Used only under `ackPolicy: insync`.
     pub(super) in_sync: Option<Arc<InSync>>,
@@ -299,6 +301,7 @@ impl Replica {
             fence,
             majority_clock: MajorityClock::default(),
             growth: Growth::default(),
+            leader_commit: AtomicU64::new(0),
             started: shared.clock.wall(),
             in_sync,
             has_next,

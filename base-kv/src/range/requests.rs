@@ -13,6 +13,7 @@ use futures_util::stream::FuturesOrdered;
 use openraft::EntryPayload;
 use openraft::raft::{AppendEntriesRequest, AppendError, AppendResult, VoteRequest, VoteResponse};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use tokio::sync::{mpsc, oneshot};
 
 /// Maximum number of append requests that wait for Raft.
@@ -116,6 +117,7 @@ impl Replica {
             return None;
         }
         self.count(&request.entries);
+        self.leader_commit.fetch_max(request.leader_commit.map_or(0, |id| id.index), Ordering::Relaxed);
         match self.raft.append_entries(request).await {
             Ok(accepted @ Ok(_)) => return Some((accepted, back)),
             Ok(refused) => self.answer_append(&refused, back),

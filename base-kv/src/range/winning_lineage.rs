@@ -8,6 +8,7 @@ use base_types::WallMs;
 use openraft::EntryPayload;
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -140,13 +141,21 @@ impl Replica {
     pub(crate) fn missed_writes(&self, entries: u64) -> Option<u64> {
         let recalled = || (self.machine.stamped().0 > 0).then(|| self.recall(self.shared.clock.wall()));
         let missed = self.majority_clock.missed().or_else(recalled)?;
-        Some(self.growth.within(missed).saturating_add(self.growth.in_entries(entries)))
+        Some(self.growth.within(missed).saturating_add(self.growth.in_entries(self.lacking(entries))))
+    }
+
+    /// Returns how many log entries this replica is known to lack, and at least `entries`. A single heartbeat counts as
+    /// contact with the majority, however far behind the replica is.
+    fn lacking(&self, entries: u64) -> u64 {
+        let last = self.log.last().map_or(0, |last| last.index);
+        entries.max(self.leader_commit.load(Ordering::Relaxed).saturating_sub(last))
     }
 
     /// Estimates like [`Self::missed_writes`], but assumes that the members in `lost` stopped when this replica last
     /// heard from them. The result is at least 1, because only a proof shows that nothing is lost, and never exceeds
     /// the writes in the whole log.
     pub(crate) fn probably_missed_writes(&self, entries: u64, lost: &BTreeSet<ReplicaId>) -> u64 {
+        let entries = self.lacking(entries);
         // The lost members may have worked while this replica was down.
         let missed = self.majority_clock.missed_before_silence(lost).unwrap_or_else(|| self.recall(self.started));
         let estimate = self.growth.within(missed).saturating_add(self.growth.in_entries(entries));

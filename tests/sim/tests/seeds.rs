@@ -85,7 +85,7 @@ fn clusters_that_spread_their_sessions_under_faults_lose_nothing() {
 #[test]
 fn a_promotion_lasts_and_keeps_its_word_whenever_the_old_region_returns() {
     let promoted = AtomicUsize::new(0);
-    let found = simulate(1..=10, Plan { kind: Kind::Promotion, ..PLAIN }, |report| {
+    let found = simulate(1..=11, Plan { kind: Kind::Promotion, ..PLAIN }, |report| {
         promoted.fetch_add(report.recoveries, Ordering::Relaxed);
         findings(report)
     });
