@@ -153,11 +153,6 @@ pub(crate) fn readings(
     read(&usual).into_iter().chain(other.filter(|other| *other != usual).and_then(|other| read(&other)))
 }
 
-/// Returns whether the names of a client can be inserted into the first of the [`readings`] of a topic filter.
-pub(crate) fn fits_names(topic: &str, client: &str, user: Option<&str>) -> bool {
-    substitute(&mask(topic, is_character), client, user).is_ok()
-}
-
 /// Returns whether the text after `%c` completes a percent-encoded character of UTF-8.
 fn is_character(rest: &[u8]) -> bool {
     matches!(rest, [digit, b'%', b'8' | b'9' | b'a' | b'b' | b'A' | b'B', last, ..]

@@ -3,7 +3,7 @@
 use crate::RuleText;
 use crate::pattern::Pattern;
 use crate::permissions::{Compiled, Entry, FilterEntry, Filters, Kinds};
-use crate::rule::{entry, fits_names, readings};
+use crate::rule::{entry, readings};
 use base_types::{QoS, TopicFilter};
 use serde_json::Value;
 
@@ -28,7 +28,7 @@ struct Rule {
     levels: Vec<QoS>,
     /// Values of the RETAIN flag to which the rule applies. They do not matter for subscriptions.
     retain: Vec<bool>,
-    /// Topic filter in which `%c` and `%u` are not replaced yet.
+    /// Topic filter with its placeholders as they are written.
     topic: String,
     /// Whether the rule applies to a subscription with exactly this filter only (`eq `).
     is_exact: bool,
@@ -71,7 +71,7 @@ impl TokenRules {
             (true, false) => "publish",
             (false, _) => "subscribe",
         };
-        let topic = format!("{}{}", if rule.is_exact { "eq " } else { "" }, rule.topic);
+        let topic = format!("{}{}", if rule.is_exact { "eq " } else { "" }, with_short_placeholders(&rule.topic));
         let mut text = serde_json::json!({ "permission": permission, "action": action, "topic": topic });
         if rule.levels.len() < LEVELS.len() {
             text["qos"] = rule.levels.iter().map(|level| *level as u8).collect();
@@ -88,14 +88,15 @@ impl TokenRules {
             // `#` doesn't match these topics, and the next rules may allow everything.
             let system = (!rule.allow && !rule.is_exact && rule.topic == "#")
                 .then(|| Entry::new(false, Pattern::Filter("$SYS/#".into())));
-            readings(rule.allow, &rule.topic, client, user, entry).chain(system).map(move |entry| (rule, number, entry))
+            readings(rule.allow, &rule.topic, client, user, entry_of)
+                .chain(system)
+                .map(move |entry| (rule, number, entry))
         });
         for (rule, number, Entry { allow, pattern, .. }) in entries {
+            let names_fit = || readings(true, &rule.topic, client, user, entry_of).next().is_some();
             let exact = match &pattern {
                 // A widened pattern stands for many filters.
-                Pattern::Filter(filter) if rule.is_exact && fits_names(&rule.topic, client, user) => {
-                    Some(filter.clone())
-                }
+                Pattern::Filter(filter) if rule.is_exact && names_fit() => Some(filter.clone()),
                 _ => None,
             };
             if rule.subscribe {
@@ -135,18 +136,35 @@ impl TokenRules {
 impl Rule {
     fn new(allow: bool, publish: bool, subscribe: bool, topic: &str) -> Result<Self, &'static str> {
         let (topic, is_exact) = topic.strip_prefix("eq ").map_or((topic, false), |topic| (topic, true));
-        let topic = topic.replace("${clientid}", "%c").replace("${username}", "%u");
+        let (written, topic) = (topic.to_owned(), with_short_placeholders(topic));
         if topic.contains("${") {
             return Err("an access rule of this user has another placeholder than ${clientid} and ${username}");
         }
         if !allow && (topic.starts_with("$share/") || topic.starts_with("$oshare/")) {
             return Err("an access rule of this user denies a shared subscription; it must deny the topic filter");
         }
-        if TopicFilter::new(topic.clone()).is_err() {
+        if TopicFilter::new(topic).is_err() {
             return Err("an access rule of this user has an invalid topic filter");
         }
-        Ok(Self { allow, publish, subscribe, levels: LEVELS.to_vec(), retain: vec![false, true], topic, is_exact })
+        Ok(Self {
+            allow,
+            publish,
+            subscribe,
+            levels: LEVELS.to_vec(),
+            retain: vec![false, true],
+            topic: written,
+            is_exact,
+        })
     }
+}
+
+fn with_short_placeholders(topic: &str) -> String {
+    topic.replace("${clientid}", "%c").replace("${username}", "%u")
+}
+
+/// Like [`entry`], and also replaces the long placeholders, which no text after them turns into an encoded character.
+fn entry_of(allow: bool, topic: &str, client: &str, user: Option<&str>) -> Option<Entry> {
+    entry(allow, &with_short_placeholders(topic), client, user)
 }
 
 fn parse_rule(rule: &Value, rules: &mut Vec<Rule>) -> Result<(), &'static str> {
@@ -338,8 +356,9 @@ mod tests {
 
     #[test]
     fn a_denial_applies_to_a_percent_encoded_topic() {
-        let topics = ["caf%c3%a9", "${username}/%c3%a9/%c", "%cafe"];
+        let topics = ["caf%c3%a9", "${username}/%c3%a9/%c", "%cafe", "${clientid}1%b0", "${clientid}2/%c4x"];
         let rights = of(&json!([{"permission": "deny", "topics": topics}]));
+        assert!(!publishes(&rights, "c11%b0", false) && !publishes(&rights, "c12/%c4x", false));
         for (topic, want) in [("caf%c3%a9", false), ("ann/%c3%a9/c1", false), ("c1afe", false), ("cafe", true)] {
             assert_eq!((publishes(&rights, topic, false), subscribes(&rights, topic)), (want, want), "{topic}");
         }
