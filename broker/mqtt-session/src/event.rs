@@ -37,6 +37,8 @@ pub enum Event {
     /// New messages were queued in the client's stored session. The session can read them with
     /// [`crate::Action::Fetch`].
     Queued,
+    /// The broker is adding a subscription for which the client has sent no SUBSCRIBE.
+    Subscribing(Box<crate::SubscribeEntry>),
     /// The broker has confirmed its access rules, and has applied them with [`crate::Session::remove_denied`]. Ends the
     /// wait of [`crate::Session::await_confirmation`].
     RulesConfirmed,

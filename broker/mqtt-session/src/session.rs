@@ -211,6 +211,10 @@ impl Session {
                 self.queued();
                 Ok(())
             }
+            Event::Subscribing(entry) => {
+                self.inbox.iter_mut().for_each(|inbox| inbox.puller.note_subscription(&entry.filter, entry.options));
+                Ok(())
+            }
             Event::RulesConfirmed => {
                 self.rules_confirmed(wall, out);
                 Ok(())

@@ -10,7 +10,7 @@ use crate::records::counters;
 use crate::records::refusals::Reason;
 use inbox_api::{DEFERRED_SECS, SessionVersion, WillFate};
 use mqtt_codec::ReasonCode;
-use mqtt_session::Event;
+use mqtt_session::{Event, SubscribeEntry};
 use std::cell::RefCell;
 use std::rc::Rc;
 use tokio::sync::oneshot;
@@ -55,6 +55,10 @@ impl Shard {
                 // A connection that does not have its session yet, or no longer, would add a subscription that nobody
                 // removes.
                 if let Some(conn) = self.find(session).filter(|conn| conn.borrow().session.is_connected()) {
+                    if let Some(options) = options {
+                        let entry = Box::new(SubscribeEntry { filter: filter.clone(), options });
+                        self.dispatch_to(&conn, Event::Subscribing(entry));
+                    }
                     self.change_subscription(&mut conn.borrow_mut(), filter, options, answer);
                 }
             }

@@ -166,8 +166,6 @@ impl InboxReader {
         for entry in entries {
             if entry.seq >= self.from_seq {
                 self.from_seq = entry.seq + 1;
-                // The session knows nothing of a subscription that an operator has added.
-                self.takes_jobs |= entry.qos == QoS::ExactlyOnce && !entry.groups.is_empty();
                 self.ready.push_back(entry);
             }
         }

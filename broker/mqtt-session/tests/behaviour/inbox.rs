@@ -4,7 +4,7 @@ use crate::rig::*;
 use base_types::{Message, QoS, SubscriptionFilter, SubscriptionOptions, WallMs};
 use inbox_api::{Attached, Commit, Entry, GroupId};
 use mqtt_codec::{Packet, Publish, ReasonCode, Version};
-use mqtt_session::{Action, CloseReason, DropReason, Event, OpId, PublishOutcome, Retry};
+use mqtt_session::{Action, CloseReason, DropReason, Event, OpId, PublishOutcome, Retry, SubscribeEntry};
 use std::sync::Arc;
 
 const ACCEPTED: PublishOutcome = PublishOutcome::Accepted { receivers: 1 };
@@ -76,17 +76,18 @@ fn a_member_with_qos_2_marks_only_queued_messages_as_sent() {
 
 #[test]
 fn a_client_that_becomes_a_member_with_qos_2_lowers_its_limit_for_sending() {
-    // Only the job shows that an operator has subscribed the client.
-    let subscribe = Event::Packet(Packet::Subscribe(subscribe(1, &["$share/g/jobs"])));
-    for (event, next) in [(subscribe, 1), (Event::Fetched(vec![job(1)]), 2)] {
+    let filter = SubscriptionFilter::parse(&"$share/g/jobs".into()).unwrap();
+    let entry = SubscribeEntry { filter, options: SubscriptionOptions { qos: QoS::ExactlyOnce, ..Default::default() } };
+    let by_client = Event::Packet(Packet::Subscribe(subscribe(1, &["$share/g/jobs"])));
+    for event in [by_client, Event::Subscribing(Box::new(entry))] {
         let mut rig = ready();
         let (op, lowered) = commit(&rig.event(event));
-        assert_eq!(lowered.sent_upto, Some(next));
-        let out = rig.event(Event::Fetched(vec![job(next)]));
+        assert_eq!(lowered.sent_upto, Some(1));
+        let out = rig.event(Event::Fetched(vec![job(1)]));
         assert!(delivered(&out).is_empty());
         let (raised, _) = commit(&out);
         assert!(delivered(&rig.event(Event::Committed(op.unwrap(), Ok(())))).is_empty());
-        assert_eq!(delivered(&rig.event(Event::Committed(raised.unwrap(), Ok(())))), [text(next, false)]);
+        assert_eq!(delivered(&rig.event(Event::Committed(raised.unwrap(), Ok(())))), [text(1, false)]);
     }
 }
 
