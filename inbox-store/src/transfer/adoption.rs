@@ -12,13 +12,13 @@ use crate::schema::cursor::EVERY;
 use crate::schema::entry::{EntryBody, EntryHead};
 use crate::schema::inbox::{Holder, InboxRecord, decode_policy, encode_policy, read_u32};
 use crate::schema::will::WillRecord;
-use crate::schema::{KeyKind, all_below, body, cursor, entry, inbox, released, subscription, will};
+use crate::schema::{KeyKind, all_below, assigned, body, cursor, entry, inbox, released, subscription, will};
 use base_kv_api::{KvError, KvRead, Visit};
 use base_types::wire::{Reader, WireError, put_prefixed, put_varint};
 use base_types::{ClientKey, PacketId, SubscriptionFilter, SubscriptionOptions, WallMs};
 use bytes::{BufMut, Bytes};
 use bytestring::ByteString;
-use inbox_api::{PendingWill, QueueLimits, SessionVersion, WillSender};
+use inbox_api::{PendingWill, QueueLimits, SessionVersion, WillSender, copy_number};
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -405,11 +405,37 @@ fn inbox_parts(
         let part = read_entries(keys, &from..&below.end)?;
         let Some((last, ..)) = part.last() else { return Ok(Visit::More) };
         let last = entry::key(incarnation, *last);
-        if take(&within(key, &last), incarnation, Part::Entries(part)) == Visit::Enough {
+        let part = without_taken_copies(keys, incarnation, part)?;
+        if !part.is_empty() && take(&within(key, &last), incarnation, Part::Entries(part)) == Visit::Enough {
             return Ok(Visit::Enough);
         }
         from = [&last[..], &[0]].concat();
     }
+}
+
+/// Removes the shared subscriptions whose other members have got their copy of a message, and the message if no copy
+/// is left.
+fn without_taken_copies(
+    keys: &dyn KvRead,
+    incarnation: u64,
+    entries: Vec<(u64, EntryHead, Bytes)>,
+) -> Result<Vec<(u64, EntryHead, Bytes)>, KvError> {
+    let mut left = Vec::with_capacity(entries.len());
+    for (seq, mut head, message) in entries {
+        // The only copy of a message leaves its queue when it is taken.
+        let copies = Some(head.groups.ids()).filter(|ids| ids.len() > 1).unwrap_or_default();
+        let mut taken = Vec::new();
+        for (copy, &group) in (1..=u16::MAX).zip(copies) {
+            if keys.get(&assigned::key(incarnation, copy_number(seq, copy)))?.as_deref() == Some(assigned::TAKEN) {
+                taken.push(group);
+            }
+        }
+        if taken.is_empty() || taken.len() < copies.len() {
+            drop(head.groups.extract(|group| taken.contains(&group)));
+            left.push((seq, head, message));
+        }
+    }
+    Ok(left)
 }
 
 type Subscriptions = Vec<(SubscriptionFilter, SubscriptionOptions)>;
