@@ -639,6 +639,11 @@ fn delete_during_restore(only: &[&str]) -> io::Result<()> {
         assert!(status == 409 && why.contains("was deleted during the restore"), "{status}: {why}");
         assert_eq!(has_data()?, [false; 2]);
     }
+    let begun: serde_json::Value = serde_json::from_str(&ask("POST /api/v1/restore", wanted.as_bytes())?.1)?;
+    run(&node, &["tenant", "set", "acme", "Enabled=new"])?;
+    let (status, why) = ask(&format!("PUT /api/v1/restore/{}", begun["run"].as_str().unwrap_or_default()), &all)?;
+    assert!(status == 409 && why.contains("was enabled during the restore"), "{status}: {why}");
+    assert_eq!(has_data()?, [false; 2]);
     Ok(())
 }
 
@@ -930,10 +935,11 @@ fn backup_with_jobs() -> io::Result<Vec<u8>> {
 
 /// Begins a partial restore, and waits until the member `first` has a route and some of its jobs.
 fn restore_half(node: &Node, backup: &[u8]) -> io::Result<(Child, ChildStdin)> {
+    let routes = node.metric("hermod_routes")?;
     let mut restore = node.command(&["restore", "-", "--only", "sessions"])?.stdin(Stdio::piped()).spawn()?;
     let mut input = restore.stdin.take().ok_or(io::ErrorKind::BrokenPipe)?;
     input.write_all(&backup[..backup.len() / 2])?;
-    wait_until("the first member has a route", LIMIT, || Ok(node.metric("hermod_routes")? == 1.0))?;
+    wait_until("the first member has a route", LIMIT, || Ok(node.metric("hermod_routes")? == routes + 1.0))?;
     Ok((restore, input))
 }
 
@@ -987,13 +993,16 @@ fn the_jobs_of_a_member_that_is_denied_during_a_partial_restore_go_to_a_member_t
 }
 
 #[test]
-fn a_backup_keeps_the_qos_of_a_denied_job_that_waits_for_another_member() -> io::Result<()> {
-    const GROUP: &str = "$share/h/urgent/#";
+fn a_backup_has_a_denied_job_that_waits_for_another_member_once_and_with_its_qos() -> io::Result<()> {
     let (old, new) = (Node::start_default()?, Node::start_default()?);
-    let mut member = persistent(old.mqtt(), "denied")?;
-    member.subscribe(GROUP, 2)?;
-    member.disconnect()?;
+    let join = |client_id, groups: &[&str]| {
+        let mut member = persistent(old.mqtt(), client_id)?;
+        groups.iter().try_for_each(|group| member.subscribe(&format!("$share/{group}/urgent/#"), 2).map(drop))?;
+        member.disconnect()
+    };
+    join("denied", &["waits", "moves"])?;
     guest(old.mqtt())?.publish("urgent/x", "job", 2, false)?;
+    join("spare", &["moves"])?;
     fs::write(
         old.scratch().join("rules.yml"),
         "rules:\n  - { deny: subscribe, clients: denied, topics: urgent/x }\n  - { allow: all, topics: '#' }\n",
@@ -1010,8 +1019,14 @@ fn a_backup_keeps_the_qos_of_a_denied_job_that_waits_for_another_member() -> io:
     let file = old.scratch().join("later").display().to_string();
     run(&old, &["backup", "create", &file])?;
     run(&new, &["restore", &file, "--only", "sessions"])?;
-    let job = persistent(new.mqtt(), "denied")?.message()?;
-    assert_eq!((&*job.payload, job.qos, job.dup), ("job", 2, false));
+    for client_id in ["denied", "spare"] {
+        let mut member = persistent(new.mqtt(), client_id)?;
+        let job = member.message()?;
+        assert_eq!((&*job.payload, job.qos), ("job", 2));
+        member.subscribe(client_id, 2)?;
+        member.publish(client_id, "last", 2, false)?;
+        assert_eq!(member.message()?.payload, "last", "{client_id}");
+    }
     Ok(())
 }
 

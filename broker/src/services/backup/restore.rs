@@ -77,6 +77,9 @@ struct Progress {
     /// Deletions of tenants that preceded the restore. Releases before 0.4.0 don't note them.
     #[serde(default)]
     deletions: Option<Deletions>,
+    /// Tenants whose names were reused when the restore began, so that it has warned of them.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    reused: BTreeSet<String>,
 }
 
 impl Progress {
@@ -238,6 +241,18 @@ pub(crate) async fn resume_abandoned(node: Arc<Node>, notes: Arc<SharedSettings>
     stop.run_until_cancelled(resume).await;
 }
 
+/// Logs and returns the warning that a restore may give the data of a deleted tenant to a new one.
+fn warn_of_reuse(tenant: &str, backup: &str) -> String {
+    let warning = format!(
+        "the tenant {tenant:?} was deleted after this backup was made, and its name was enabled again, so the restored \
+         data belongs to the earlier tenant. If the name now belongs to someone else, remove the restored data, users \
+         and tokens, or run `hermod tenant delete {}` and restore a backup of the new tenant from before this restore",
+        shell(tenant)
+    );
+    warn!(tenant, backup, "{warning}");
+    warning
+}
+
 fn run_number(run: &str) -> Option<u64> {
     u64::from_str_radix(run, 16).ok().filter(|_| run.len() == 16)
 }
@@ -261,10 +276,27 @@ impl Backups {
         Deletions::learn(&self.store, tenant.as_deref()).await
     }
 
-    /// Fails if a tenant to which a restore writes was deleted since it began.
+    /// Fails if a tenant to which a restore writes was deleted since it began, or its name was reused.
     async fn check_deletions(&self, progress: &Progress) -> Result<(), AskError> {
         let Some(earlier) = &progress.deletions else { return Ok(()) };
-        self.deletions(progress).await?.refuse_new(earlier, "restore")
+        let deletions = self.deletions(progress).await?;
+        deletions.refuse_new(earlier, "restore")?;
+        match self.reused(progress, &deletions).difference(&progress.reused).next() {
+            Some(tenant) => Err(AskError::conflict(format!(
+                "the deleted tenant {tenant:?} was enabled during the restore; if its name now belongs to someone \
+                 else, remove the restored data, users and tokens, and otherwise repeat the restore"
+            ))),
+            None => Ok(()),
+        }
+    }
+
+    /// Returns the tenants of a restore that were deleted after its backup, and whose names were enabled again.
+    fn reused(&self, progress: &Progress, deletions: &Deletions) -> BTreeSet<String> {
+        // A backup has the time of the cluster's clock, and a deletion that of the calendar.
+        let made = WallMs(progress.wanted.at_millis.min(self.node.date_of(progress.wanted.at_millis)));
+        let mut tenants = if progress.is_whole() { deletions.tenants() } else { [progress.tenant()].into() };
+        tenants.retain(|tenant| is_reused_since(self.store.view(), tenant, made));
+        tenants
     }
 
     /// Begins a restore, or continues the same one after an interruption.
@@ -289,6 +321,7 @@ impl Backups {
                 was_abandoned: false,
                 bridges,
                 deletions: None,
+                reused: BTreeSet::new(),
             })?
         };
         // This restore takes the place of an abandoned one of its tenant, whose sessions may not expire yet.
@@ -304,10 +337,10 @@ impl Backups {
             && progress.deletions.as_ref().is_some_and(|earlier| deletions.refuse_new(earlier, "restore").is_err());
         let goes_on = progress.run != fresh && !is_undone;
         let run = if goes_on { progress.run.clone() } else { fresh };
-        let tenants = if progress.is_whole() { deletions.tenants() } else { [progress.tenant()].into() };
-        let warnings = tenants.iter().filter_map(|tenant| self.warn_of_reuse(&progress, tenant));
+        let reused = self.reused(&progress, &deletions);
+        let warnings = reused.iter().map(|tenant| warn_of_reuse(tenant, &progress.wanted.backup));
         let warning = warnings.reduce(|all, next| format!("{all}; {next}"));
-        self.note_restore(Progress { run: run.clone(), deletions: Some(deletions), ..progress }).await?;
+        self.note_restore(Progress { run: run.clone(), deletions: Some(deletions), reused, ..progress }).await?;
         Ok(Restore { run, goes_on, warning })
     }
 
@@ -322,24 +355,6 @@ impl Backups {
                 new.tenant()
             ))
         })
-    }
-
-    /// Logs and returns a warning if a restore may give the data of a deleted tenant to a new one.
-    fn warn_of_reuse(&self, progress: &Progress, tenant: &str) -> Option<String> {
-        // A backup has the time of the cluster's clock, and a deletion that of the calendar.
-        let made = WallMs(progress.wanted.at_millis.min(self.node.date_of(progress.wanted.at_millis)));
-        if !is_reused_since(self.store.view(), tenant, made) {
-            return None;
-        }
-        let warning = format!(
-            "the tenant {tenant:?} was deleted after this backup was made, and its name was enabled again, so the \
-             restored data belongs to the earlier tenant. If the name now belongs to someone else, remove the restored \
-             data, users and tokens, or run `hermod tenant delete {}` and restore a backup of the new tenant from \
-             before this restore",
-            shell(tenant)
-        );
-        warn!(tenant, backup = progress.wanted.backup.as_str(), "{warning}");
-        Some(warning)
     }
 
     /// Returns whether the cluster has only what clients have stored after the moment `backup`, because they were back
