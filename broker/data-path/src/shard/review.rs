@@ -814,13 +814,15 @@ mod tests {
         let (node, id) = (&cluster.members[0].node, key("device"));
         let mut connect = persistent(Version::V5, "device");
         connect.properties.receive_maximum = Some(std::num::NonZeroU16::MIN);
-        let mut device = cluster.connect(0, connect).await;
-        device.subscribe_all([filter, "open"], qos).await;
+        // The limit for a member with QoS 2 depends on how many messages its first read finds.
+        cluster.connect(0, connect.clone()).await.subscribe_all([filter, "open"], qos).await;
+        until("the connection has ended", || node.registry.find(&id).is_none()).await;
         let mut publisher = cluster.connect(0, clean(Version::V5, "publisher")).await;
         let messages = [("secret", "sent"), ("secret", "reserved"), ("secret", "unsent"), ("open", "open")];
         for ((topic, payload), packet_id) in messages.into_iter().zip(1..) {
             publisher.publish(publish(topic, payload, qos, packet_id)).await;
         }
+        let mut device = cluster.connect(0, connect).await;
         assert_eq!(device.unacknowledged().await.payload, "sent");
         // The connection can't lower `sent_upto` after this.
         let version = node.inbox.ownership(&id).unwrap().version;
