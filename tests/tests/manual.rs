@@ -22,7 +22,7 @@ clients() { for port in 8091 8092 8093; do
   (exec 3<>/dev/tcp/127.0.0.1/$port; printf 'GET /metrics HTTP/1.0\r\n\r\n' >&3; grep '^hermod_subscriptions' <&3) || true
 done 2>/dev/null; }
 serve() {
-  [ -z "$node" ] || { kill -TERM -- -$node $readers; while hermod health; do sleep 0.1; done; } >/dev/null 2>&1
+  [ -z "$node" ] || { kill -TERM -- -$node $readers; while kill -0 -- -$node; do sleep 0.1; done; } >/dev/null 2>&1
   set -m; eval "$1" & node=$! readers=; set +m
   until hermod status >/dev/null 2>&1 && hermod health --ready >/dev/null; do kill -0 $node; sleep 0.1; done
 }
