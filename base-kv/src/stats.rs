@@ -35,7 +35,8 @@ pub struct HostStats {
     pub bytes: u64,
     /// Free disk space in bytes.
     pub free_bytes: u64,
-    /// Whether commands are refused because the disk has less than [`crate::KvConfig::min_free_bytes`] free.
+    /// Whether the disk has less than [`crate::KvConfig::min_free_bytes`] free, so that commands are refused, or a
+    /// write of the Raft log waits for space.
     pub disk_full: bool,
     /// Whether the disk has taken more than two seconds to write within the last ten seconds.
     pub slow_disk: bool,

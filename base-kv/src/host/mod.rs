@@ -379,7 +379,7 @@ impl Host {
             syncs: totals.syncs.load(Ordering::Relaxed),
             entries: totals.entries.load(Ordering::Relaxed),
             bytes: totals.bytes.load(Ordering::Relaxed),
-            disk_full: shared.space.full(shared.clock.now()),
+            disk_full: shared.is_disk_full(),
             slow_disk: self.inner.slow_disk.load(Ordering::Relaxed),
             in_quarantine: shared.network.quarantine.holds(),
             free_bytes: shared.space.free(),

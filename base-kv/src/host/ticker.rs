@@ -103,7 +103,9 @@ async fn run(inner: Weak<Inner>, half: Duration) {
             }
         }
         let totals = inner.shared.writer.totals();
-        disk.observe(totals.syncs.load(Ordering::Relaxed), totals.waiting.load(Ordering::Relaxed), now);
+        // A write that waits for space says nothing about the speed of the disk.
+        let waiting = if inner.shared.writer.lacks_space() { 0 } else { totals.waiting.load(Ordering::Relaxed) };
+        disk.observe(totals.syncs.load(Ordering::Relaxed), waiting, now);
         let is_slow = disk.is_slow(now);
         let was_slow = inner.slow_disk.swap(is_slow, Ordering::Relaxed);
         if is_slow && !was_slow {
@@ -112,7 +114,7 @@ async fn run(inner: Weak<Inner>, half: Duration) {
                  Look for a failing disk, or for another program that writes much"
             );
         }
-        let troubled = if inner.shared.space.full(inner.shared.clock.now()) {
+        let troubled = if inner.shared.is_disk_full() {
             Some("the disk is full")
         } else if disk.stands_still(now) {
             Some("the disk finishes no writes")

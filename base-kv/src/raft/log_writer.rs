@@ -13,7 +13,7 @@ use openraft::EntryPayload;
 use parking_lot::Mutex;
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 #[cfg(not(feature = "sim"))]
 use std::thread::JoinHandle;
 use std::time::Instant;
@@ -71,6 +71,7 @@ struct Shared {
     #[cfg(feature = "sim")]
     work: tokio::sync::Notify,
     totals: Totals,
+    lacks_space: AtomicBool,
 }
 
 #[derive(Default)]
@@ -190,6 +191,11 @@ impl LogWriter {
         &self.shared.totals
     }
 
+    /// Returns whether the current write has failed on a full disk, and is being repeated.
+    pub(crate) fn lacks_space(&self) -> bool {
+        self.shared.lacks_space.load(Ordering::Relaxed)
+    }
+
     /// Returns the error that has stopped the Raft log writer, if there is one.
     pub(crate) fn failure(&self) -> Option<String> {
         self.shared.queue.lock().failed.as_ref().map(ToString::to_string)
@@ -271,7 +277,7 @@ fn write(
     let started = Instant::now();
     let synced = jobs.iter().any(|job| job.synced);
     let sync = if synced { sync } else { Sync::Os };
-    let (mut entries, mut waits) = (0, false);
+    let mut entries = 0;
     let result = loop {
         let result = engine.write(sync, &mut |batch| {
             batch.reserve(bytes);
@@ -280,7 +286,7 @@ fn write(
         match result {
             Err(error) if is_no_space(&error) && !shared.queue.lock().closed => {
                 // Log this once, because the log file may be on the full disk.
-                if !std::mem::replace(&mut waits, true) {
+                if !shared.lacks_space.swap(true, Ordering::Relaxed) {
                     tracing::error!(
                         "can't write the Raft logs of this node, because the disk is full; waiting until space is freed"
                     );
@@ -290,6 +296,7 @@ fn write(
             result => break result,
         }
     };
+    shared.lacks_space.store(false, Ordering::Relaxed);
     match &result {
         Ok(()) if !synced => {}
         Ok(()) => {

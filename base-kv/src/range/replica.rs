@@ -135,6 +135,12 @@ impl Shared {
         self.changes.send_modify(|count| *count += 1);
     }
 
+    /// Returns whether the disk has too little free space, or the Raft log waits for some. That also happens without
+    /// free inodes, and until RocksDB has noticed that space was freed.
+    pub(crate) fn is_disk_full(&self) -> bool {
+        self.space.full(self.clock.now()) || self.writer.lacks_space()
+    }
+
     /// Returns the free and the needed space on the disk, if the disk is full.
     pub(super) fn full_disk(&self) -> Option<FullDisk> {
         self.space.full(self.clock.now()).then(|| (self.space.free(), self.space.needed()))

@@ -188,7 +188,8 @@ impl Ready {
         let mut alarms = Vec::new();
         if stats.disk_full {
             alarms.push(Condition::DiskFull.because(format!(
-                "the disk with the data directory has only {} bytes free, so this node stores nothing new",
+                "the disk with the data directory has run out of space ({} bytes are free now), so this node stores \
+                 nothing new",
                 stats.free_bytes
             )));
         }
