@@ -525,6 +525,12 @@ fn a_node_whose_disk_is_too_full_for_a_removal_routes_nothing_until_it_has_caugh
     let (code, text) = cluster.run(0, &["user", "remove", "ann", "--require-commit"])?;
     assert_eq!(code, Some(0), "{text}");
     ann.publish("news", "forbidden", 0, false)?;
+    wait_until("another node reports it", LIMIT, || {
+        Ok(cluster.run(0, &["status"])?.1.contains("until it has the current users"))
+    })?;
+    // That condition would outlast the full disk by 10 s.
+    let (_, reasons) = cluster.ask(2, "GET /ready", "")?;
+    assert!(reasons.contains("disk_full") && !reasons.contains("disk_slow"), "{reasons}");
 
     disk.free()?;
     ann.closed()?;

@@ -182,7 +182,7 @@ conditions! {
         .omits_connack()
         .alert("HermodNotReady");
     AccessUnknown "access_unknown" =>
-        row("access", Warning, Local, "this node accepts no clients until it has the current users and bans")
+        row("access", Warning, Node, "this node accepts no clients until it has the current users and bans")
         .blocks(&[Ready, Connect, Publish, Will])
         .brief()
         .omits_connack();
