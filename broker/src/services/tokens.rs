@@ -223,7 +223,9 @@ impl telemetry::Tokens for Tokens {
             // Releases up to 0.3.0 don't name the token.
             None => self.by_hash.read().values().cloned().collect::<Vec<_>>(),
         };
-        self.find_by(candidates, |token| proof(login, token) == proven)
+        let holder = self.find_by(candidates, |token| proof(login, token) == proven)?;
+        // A restore brings back a removed token with its hash, but in a new version.
+        entry.value.get("version").is_none_or(|version| *version == json!(holder.version)).then_some(holder)
     }
 
     fn is_disabled(&self, tenant: &str) -> bool {
@@ -235,8 +237,8 @@ impl telemetry::Tokens for Tokens {
             let login = random_password().map_err(|error| error.to_string())?;
             let until = self.now().0 + LOGIN_KEPT.as_secs() * 1000;
             let mut value = json!({ "proof": proof(&login, &hash(token)), "untilMillis": until });
-            if let Some(Holder { name, tenant, .. }) = self.find(token) {
-                (value["token"], value["tenant"]) = (name.into(), tenant.into());
+            if let Some(Holder { name, tenant, version, .. }) = self.find(token) {
+                (value["token"], value["tenant"], value["version"]) = (name.into(), tenant.into(), json!(version));
             }
             // If this makes no room, the next change fails.
             drop(self.limit_logins().await);

@@ -103,6 +103,22 @@ async fn a_login_ends_with_its_token_or_when_the_person_logs_out() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_login_does_not_return_with_its_restored_token() {
+    let (node, key) = (Fixture::new().await, key(None, "wall").unwrap());
+    let secret = node.add(token("wall", None)).await;
+    let login = node.tokens.log_in(secret.as_bytes()).await.unwrap();
+    let saved = node.store.view().cached_row(&key).unwrap().value;
+    assert!(remove(&node.editor(), &key.tenant, "wall").await.unwrap());
+    let restore = |draft: &mut metadata_store::Draft<'_>| {
+        draft.put(key.clone(), saved.clone(), None);
+        Ok(())
+    };
+    node.editor().edit("restore a backup", restore).await.unwrap();
+    assert!(node.holder(&secret).is_some());
+    assert_eq!(node.tokens.find_login(&login), None);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_login_of_an_earlier_release_stays_valid() {
     let node = Fixture::new().await;
     let secret = node.add(token("wall", None)).await;
