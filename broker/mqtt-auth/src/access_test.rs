@@ -806,6 +806,11 @@ fn the_first_provider_with_an_account_decides_whether_its_user_is_disabled() {
         // Nothing would check such a client again if the earlier account were removed from the cluster.
         let accepted = Some(Acceptance { provider: Some(2), ..Default::default() });
         assert!(!access.shared_permissions(&Principal { accepted, ..principal(Some("ann"), "c") }).may_connect());
+        // A stored will has no login, but these rules tell that its client has used no account.
+        let (ann, will) = (principal(Some("ann"), "c"), cluster_users_test::will_to("news"));
+        for rules in [WillRules::Own, WillRules::Service, WillRules::Shared] {
+            assert!(!access.allows_will(&ann, rules, access.listener_tag("tcp"), &will), "{rules:?}");
+        }
     }
 }
 

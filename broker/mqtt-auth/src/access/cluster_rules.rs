@@ -66,13 +66,18 @@ impl Access {
         Some(SharedRules { cluster, file, access: self })
     }
 
-    /// Returns whether a Dynamic Security file disables a client's user, or binds it to another client id. That keeps
-    /// the client out, whatever the rules, unless it has logged in to an account of an earlier provider.
-    pub(super) fn shuts_out(&self, client: &Principal) -> bool {
-        let Some(user) = client.user.as_deref().filter(|_| client.tenant == TenantId::default()) else { return false };
+    /// Returns the first provider whose Dynamic Security file disables a client's user, or binds it to another client
+    /// id.
+    pub(super) fn refusing_provider(&self, client: &Principal) -> Option<usize> {
+        let user = client.user.as_deref().filter(|_| client.tenant == TenantId::default())?;
         let refuses = |rules: Arc<Rules>| rules.shut_out(client.client.as_str(), user);
-        let refusing = self.providers.iter().position(|(_, provider)| provider.rules_for_others().is_some_and(refuses));
-        refusing.is_some_and(|index| {
+        self.providers.iter().position(|(_, provider)| provider.rules_for_others().is_some_and(refuses))
+    }
+
+    /// Returns whether a [refusing provider](Self::refusing_provider) keeps a client out, whatever the rules. It does
+    /// unless the client has logged in to an account of an earlier provider.
+    pub(super) fn shuts_out(&self, client: &Principal) -> bool {
+        self.refusing_provider(client).is_some_and(|index| {
             let mut earlier = self.providers.iter().enumerate().take(index).filter(|(_, (name, _))| has_accounts(name));
             !earlier.any(|(index, (_, provider))| match &client.accepted {
                 Some(accepted) => accepted.provider == Some(index),

@@ -168,6 +168,8 @@ impl Access {
         if listeners.is_empty() {
             listeners.push(self);
         }
+        // Such a client has used no account, so an earlier one with its name doesn't outweigh a disabled entry.
+        listeners.retain(|access| access.refusing_provider(client).is_none());
         listeners.into_iter().filter_map(Self::shared_rules)
     }
 
