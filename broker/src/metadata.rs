@@ -34,6 +34,7 @@ use std::time::Duration;
 use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
+use tracing::warn;
 
 /// Store whose range has the tables.
 pub(crate) const STORE: &str = "dist";
@@ -161,7 +162,12 @@ impl Metadata {
             // The other tables send their checks at once.
             self.node.shards_have_delivered().await;
         };
-        drop(timeout(ENFORCE_WAIT, enforced).await);
+        if timeout(ENFORCE_WAIT, enforced).await.is_err() {
+            warn!(
+                "this node is still checking its connected clients {ENFORCE_WAIT:?} after a change, so some keep their \
+                 old access for now; check its CPU load"
+            );
+        }
     }
 
     /// Returns the alarms that are not conditions of the node.
