@@ -40,8 +40,10 @@ pub(crate) struct InboxReader {
     /// `true` once the queue has had a message on this connection. Until then there is nothing to send, so the limit
     /// for sending (`sent_upto`) is not raised.
     stirred: bool,
-    /// `true` once the client may get QoS 2 messages of a shared subscription.
-    takes_jobs: bool,
+    /// `true` once the client has had a shared subscription.
+    is_member: bool,
+    /// Highest QoS of the client's subscriptions. A job gets that of any subscription that matches it.
+    highest_qos: QoS,
     pub(crate) ready: VecDeque<Entry>,
     /// Sequence number below which messages are sent with the DUP flag, because an earlier connection may have sent
     /// them.
@@ -79,7 +81,8 @@ impl InboxReader {
             more: true,
             fetching: false,
             stirred: false,
-            takes_jobs: false,
+            is_member: false,
+            highest_qos: QoS::AtMostOnce,
             ready: VecDeque::new(),
             dup_below: sent_upto,
             forgotten_upto,
@@ -94,8 +97,10 @@ impl InboxReader {
 
     /// Records a subscription of the client.
     pub(crate) fn note_subscription(&mut self, filter: &SubscriptionFilter, options: SubscriptionOptions) {
-        self.takes_jobs |=
-            options.qos == QoS::ExactlyOnce && filter.kind() == MatchKind::Shared && filter.stream().is_none();
+        if filter.stream().is_none() {
+            self.is_member |= filter.kind() == MatchKind::Shared;
+            self.highest_qos = self.highest_qos.max(options.qos);
+        }
     }
 
     /// Keeps a PUBREC if it may answer a message that an earlier connection has sent, and returns whether it does.
@@ -191,7 +196,8 @@ impl InboxReader {
     /// Returns a new limit for sending (`sent_upto`) to commit, or `None` if no commit is needed yet. `next` is the
     /// sequence number of the next message to send.
     pub(crate) fn reserve(&mut self, next: u64) -> Option<u64> {
-        let max = if self.takes_jobs { self.from_seq.max(self.dup_below) } else { u64::MAX };
+        let takes_jobs = self.is_member && self.highest_qos == QoS::ExactlyOnce;
+        let max = if takes_jobs { self.from_seq.max(self.dup_below) } else { u64::MAX };
         // A higher limit that is still being committed would raise `reserved` again.
         if self.requested > max && self.reserved == self.requested {
             (self.reserved, self.requested) = (max, max);

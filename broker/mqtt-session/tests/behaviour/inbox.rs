@@ -64,14 +64,19 @@ fn job(seq: u64) -> Entry {
 /// If its node fails, a QoS 2 job below the limit can't go to another member.
 #[test]
 fn a_member_with_qos_2_marks_only_queued_messages_as_sent() {
-    let filter = SubscriptionFilter::parse(&"$share/g/jobs".into()).unwrap();
-    let subscriptions = vec![(filter, SubscriptionOptions { qos: QoS::ExactlyOnce, ..Default::default() })];
-    let mut rig = Rig::persistent(Version::V5, Attached { subscriptions, ..fresh_inbox() });
-    rig.event(Event::Fetched(Vec::new()));
-    assert!(matches!(rig.event(Event::Queued)[..], [Action::Fetch { .. }]));
-    let (op, reserve) = commit(&rig.event(Event::Fetched(vec![job(1), job(2)])));
-    assert_eq!(reserve.sent_upto, Some(3));
-    assert_eq!(delivered(&rig.event(Event::Committed(op.unwrap(), Ok(())))), [text(1, false), text(2, false)]);
+    let with = |filter: &str, qos| {
+        (SubscriptionFilter::parse(&filter.into()).unwrap(), SubscriptionOptions { qos, ..Default::default() })
+    };
+    // A job gets the highest QoS of all matching subscriptions.
+    let overlapping = vec![with("$share/g/jobs", QoS::AtLeastOnce), with("#", QoS::ExactlyOnce)];
+    for subscriptions in [vec![with("$share/g/jobs", QoS::ExactlyOnce)], overlapping] {
+        let mut rig = Rig::persistent(Version::V5, Attached { subscriptions, ..fresh_inbox() });
+        rig.event(Event::Fetched(Vec::new()));
+        assert!(matches!(rig.event(Event::Queued)[..], [Action::Fetch { .. }]));
+        let (op, reserve) = commit(&rig.event(Event::Fetched(vec![job(1), job(2)])));
+        assert_eq!(reserve.sent_upto, Some(3));
+        assert_eq!(delivered(&rig.event(Event::Committed(op.unwrap(), Ok(())))), [text(1, false), text(2, false)]);
+    }
 }
 
 #[test]
