@@ -42,7 +42,8 @@ pub(crate) struct Compiled {
 pub(crate) struct Entry {
     pub(crate) allow: bool,
     pub(crate) pattern: Pattern,
-    /// Messages to which the rule applies. Only rules for publishing can be limited.
+    /// Messages to which a rule for publishing applies. For receiving, these are the QoS levels of the subscriptions
+    /// that may rely on the rule, because a delivery doesn't tell its subscription.
     pub(crate) kinds: Kinds,
     /// The two parts of an [`Origin`]. As separate fields they fit into padding, and cost no memory.
     source: Source,
@@ -486,11 +487,36 @@ impl Compiled {
         if !decisive.is_some_and(|entry| entry.allow) {
             return (Subscribing::Denied, origin);
         }
+        if let Some(denial) = self.receive.iter().find_map(|entry| self.denial_behind(entry, filter, qos)) {
+            return denial;
+        }
         match self.may_receive_all(filter) {
             (Subscribing::Denied, _) => (Subscribing::Allowed { check_each: true }, origin),
             // If the format accepts every filter, the rule for receiving says more.
             (allowed, receive) => (allowed, origin.filter(|origin| origin.rule != 0).or(receive)),
         }
+    }
+
+    /// Denies a subscription that would get some messages only because of `limited`, a rule for other QoS levels.
+    fn denial_behind(&self, limited: &Entry, filter: &str, qos: QoS) -> Option<(Subscribing, Option<Origin>)> {
+        let Pattern::Filter(part) = &limited.pattern else { return None };
+        if limited.kinds.contain(qos, false) || !limited.pattern.overlaps(filter) {
+            return None;
+        }
+        let mut is_later = false;
+        for entry @ Entry { allow, pattern, kinds, .. } in &self.receive {
+            is_later |= std::ptr::eq(entry, limited);
+            if !kinds.contain(qos, false) {
+                continue;
+            }
+            if is_later && !allow && pattern.overlaps(filter) && pattern.overlaps(part) {
+                return Some((Subscribing::Denied, Some(entry.origin())));
+            }
+            if pattern.covers(filter) || pattern.covers(part) {
+                return None;
+            }
+        }
+        Some((Subscribing::Denied, None))
     }
 
     fn may_receive_all(&self, filter: &str) -> (Subscribing, Option<Origin>) {

@@ -99,6 +99,7 @@ impl TokenRules {
                 Pattern::Filter(filter) if rule.is_exact && names_fit() => Some(filter.clone()),
                 _ => None,
             };
+            let levels = Kinds::of(&rule.levels, &[false, true]);
             if rule.subscribe {
                 let filters = match exact.clone() {
                     Some(filter) => Filters::Exactly(filter),
@@ -106,11 +107,10 @@ impl TokenRules {
                     None if !allow && rule.levels.len() < LEVELS.len() => Filters::Overlapping(pattern.clone()),
                     None => Filters::Within(pattern.clone()),
                 };
-                let kinds = Kinds::of(&rule.levels, &[false]);
                 compiled
                     .subscribe
                     .get_or_insert_default()
-                    .push(FilterEntry::new(allow, filters).of_rule(number, kinds));
+                    .push(FilterEntry::new(allow, filters).of_rule(number, levels));
             }
             // A filter with wildcards that is meant exactly is the topic of no message.
             let is_no_topic = exact.is_some_and(|filter| filter.contains(['+', '#']));
@@ -126,7 +126,7 @@ impl TokenRules {
             // A rule that denies subscriptions with some QoS levels denies no message: the client may subscribe with
             // another level.
             if rule.subscribe && (allow || rule.levels.len() == LEVELS.len()) {
-                compiled.receive.push(Entry::new(allow, pattern).of_rule(number));
+                compiled.receive.push(Entry::new(allow, pattern).of_rule(number).only(levels));
             }
         }
         compiled
@@ -325,6 +325,30 @@ mod tests {
         let filter = SubscriptionFilter::parse(&"s/#".into()).unwrap();
         let subscribe = LEVELS.map(|level| rights.may_subscribe(&filter, level) != Subscribing::Denied);
         assert_eq!(subscribe, [true, false, false]);
+    }
+
+    #[test]
+    fn a_wider_subscription_does_not_avoid_the_qos_condition_of_an_allow_rule() {
+        let allow = |qos| json!({"permission": "allow", "action": "subscribe", "topic": "a/#", "qos": qos});
+        let deny = |topic| json!({"permission": "deny", "action": "subscribe", "topic": topic});
+        for (rules, wanted) in [
+            (json!([allow(0), deny("a/#")]), [true, false, false]),
+            (json!([allow(0), deny("a/secret")]), [true, false, false]),
+            (json!([allow(0), allow(1), deny("a/#")]), [true, true, false]),
+            (json!([allow(0), deny("b/#")]), [true; 3]),
+            (json!([deny("a/secret"), allow(0)]), [true; 3]),
+        ] {
+            let (rights, all) = (of(&rules), SubscriptionFilter::parse(&"#".into()).unwrap());
+            assert_eq!(LEVELS.map(|level| rights.may_subscribe(&all, level) != Subscribing::Denied), wanted, "{rules}");
+            assert_eq!(LEVELS.map(|level| !rights.revokes(&all, level)), wanted, "{rules}");
+        }
+    }
+
+    #[test]
+    fn a_denial_applies_to_a_level_that_only_looks_like_it_has_a_placeholder() {
+        let rights = of(&json!([{"permission": "deny", "topic": "%u/%used"}]));
+        let topics = ["ann/%used", "ann/annsed", "bob/%used"];
+        assert_eq!(topics.map(|topic| publishes(&rights, topic, false)), [false, false, true]);
     }
 
     #[test]

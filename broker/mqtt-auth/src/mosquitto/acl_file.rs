@@ -4,6 +4,7 @@ use super::{has_wildcard, named_entry};
 use crate::acl::add_problem;
 use crate::pattern::Pattern;
 use crate::permissions::{Compiled, Entry, FilterEntry, Filters};
+use crate::rule::readings;
 use crate::{AclError, RuleText};
 use base_types::TopicFilter;
 use std::collections::HashMap;
@@ -116,8 +117,9 @@ impl AclFile {
                     .of_rule(line.number)
             });
             let patterns = self.0.patterns.iter().filter(applies).filter(|line| is_safe || line.access == Access::Deny);
-            own.chain(patterns.filter_map(|line| {
-                Some(named_entry(line.access != Access::Deny, &line.topic, client, user)?.of_rule(line.number))
+            own.chain(patterns.flat_map(|line| {
+                let entries = readings(line.access != Access::Deny, &line.topic, client, user, named_entry);
+                entries.map(|entry| entry.of_rule(line.number))
             }))
             .collect()
         };
@@ -242,6 +244,12 @@ mod tests {
         }
         let deny = "pattern deny dev/%c/key\npattern read dev/#\n";
         assert_eq!(rights(&of(deny, "a/b", None), "dev/a/b/key"), "", "a name with a slash is denied what it was");
+    }
+
+    #[test]
+    fn a_denied_pattern_covers_what_it_does_in_both_versions() {
+        let ann = of("pattern deny disk/%used\npattern read disk/#\n", "c", Some("ann"));
+        assert_eq!(["disk/%used", "disk/annsed", "disk/free"].map(|topic| rights(&ann, topic)), ["", "", "r"]);
     }
 
     #[test]

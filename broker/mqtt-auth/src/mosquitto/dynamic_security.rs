@@ -4,7 +4,7 @@ use super::named_entry;
 use crate::accounts::Accounts;
 use crate::pattern::Pattern;
 use crate::permissions::{Compiled, Entry, FilterEntry, Filters};
-use crate::rule::readings;
+use crate::rule::{mask_inner_placeholders, readings};
 use base_types::TopicFilter;
 use serde::{Deserialize, Deserializer, de::Error};
 use std::cmp::Reverse;
@@ -178,6 +178,14 @@ fn with_standard_keys(text: &str) -> String {
     standard
 }
 
+impl Acl {
+    /// Mosquitto 2.1 replaces `%c` and `%u` only if they are a whole level (`libcommon/topic_common.c`), and 2.0 never.
+    fn entries(&self, client: &str, user: Option<&str>) -> impl Iterator<Item = Entry> + use<> {
+        let topic = if self.allow { &mask_inner_placeholders(&self.topic) } else { &self.topic };
+        readings(self.allow, topic, client, user, named_entry)
+    }
+}
+
 impl Client {
     fn hash(&self) -> Option<String> {
         let parts = || {
@@ -266,7 +274,7 @@ impl DynamicSecurity {
         };
         let entries = |kind: AclKind, by_default: bool| -> Vec<Entry> {
             let acls = roles.iter().flat_map(|role| &role.acls).filter(|acl| acl.kind == kind);
-            let entries = acls.flat_map(|acl| readings(acl.allow, &acl.topic, client, user, named_entry));
+            let entries = acls.flat_map(|acl| acl.entries(client, user));
             let by_default = by_default.then(|| [Entry::new(false, control()), Entry::allow_all()]);
             entries.chain(by_default.into_iter().flatten()).collect()
         };
@@ -274,7 +282,7 @@ impl DynamicSecurity {
             let of = |kind| role.acls.iter().filter(move |acl| acl.kind == kind);
             let literals =
                 of(literal).map(|acl| FilterEntry::new(acl.allow, Filters::Literally(acl.topic.as_str().into())));
-            let patterns = of(pattern).flat_map(|acl| readings(acl.allow, &acl.topic, client, user, named_entry));
+            let patterns = of(pattern).flat_map(|acl| acl.entries(client, user));
             literals.chain(patterns.map(|it| FilterEntry::new(it.allow, Filters::WithinLevels(it.pattern)))).collect()
         };
         let (mut subscribe, mut unsubscribe) = (Vec::new(), Vec::new());
@@ -406,12 +414,15 @@ mod tests {
     }
 
     #[test]
-    fn an_allow_rule_applies_to_a_percent_encoded_character() {
+    fn only_a_whole_level_is_a_placeholder_unless_the_rule_denies() {
         let file = r#"{"clients": [{"username": "u", "roles": [{"rolename": "r"}]}], "roles": [{"rolename": "r", "acls": [
             {"acltype": "publishClientSend", "topic": "caf%c3%a9", "allow": true},
-            {"acltype": "publishClientSend", "topic": "%cafe", "allow": true}]}]}"#;
+            {"acltype": "publishClientSend", "topic": "%c/%count", "allow": true},
+            {"acltype": "publishClientSend", "topic": "disk/%used", "allow": false},
+            {"acltype": "publishClientSend", "topic": "disk/#", "allow": true}]}]}"#;
         let user = Permissions::ruled(1, true, DynamicSecurity::parse(file).unwrap().compile("id", Some("u")));
-        assert_eq!(["caf%c3%a9", "idafe", "%cafe"].map(|topic| publishes(&user, topic)), [true, true, false]);
+        assert_eq!(["caf%c3%a9", "id/%count", "disk/free"].map(|topic| publishes(&user, topic)), [true; 3]);
+        assert_eq!(["id/idount", "disk/%used", "disk/used"].map(|topic| publishes(&user, topic)), [false; 3]);
     }
 
     #[test]
