@@ -109,7 +109,7 @@ pub enum SessionRules {
     OfOwner = 1,
     /// The rules came with the login, for example in a JWT, so only the connection knows them.
     OfLogin = 2,
-    /// Like [`Self::OfOwner`], for a user of the cluster or of a file, whose own rules are gone once it is removed.
+    /// Like [`Self::OfOwner`], for a client that has logged in as a user of the cluster or of a file.
     OfListedOwner = 3,
 }
 

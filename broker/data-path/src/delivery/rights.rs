@@ -213,7 +213,7 @@ impl Node {
             session.rules = SessionRules::OfLogin;
         }
         let allows = |rights: &[Permissions]| rights.is_empty() || rights.iter().any(|it| it.may_receive(topic));
-        // A connection that changes the rules of a session sets its routes again, see `Shard::announce_rules`.
+        // A connection that changes the rules of a session sets its routes again, see `Shard::renew_routes`.
         let is_outdated = || self.inbox.is_spread() && self.dist.has_newer_connection(&id, session.version.into());
         self.check_receiver(&id, &session, allows) || is_outdated()
     }
@@ -237,11 +237,6 @@ impl Node {
             }
         }
         let (access, mut names) = (&self.access, self.principals(id, &session.owner));
-        // A removed user may return with rules of its own, so those for a JWT or a certificate with its name don't
-        // count.
-        if session.rules == SessionRules::OfListedOwner && !names.iter().any(|it| access.is_listed(it)) {
-            names.retain(|it| it.user.is_none());
-        }
         // Any user may resume an anonymous session. One must if passwords are mandatory, and an imported session may
         // only have lost its username.
         if !access.accepts_anonymous_anywhere() || session.rules == SessionRules::Unknown && access.has_users() {
@@ -251,8 +246,11 @@ impl Node {
         // With Mosquitto's rules, a subscription to `#` would otherwise fill its queue with denied messages.
         let may_have_rules = session.rules == SessionRules::OfLogin || !is_by_name && !access.accepts_wide_filters();
         let of_name = |it: Principal| {
+            if session.rules == SessionRules::OfListedOwner && it.user.is_some() {
+                return access.by_account(&it);
+            }
             let stored = if is_by_name { access.by_name(&it) } else { access.of_stored(&it) };
-            stored.into_iter().chain(access.of_unlisted(&it, may_have_rules))
+            [stored, access.of_unlisted(&it, may_have_rules)].concat()
         };
         let rights: Vec<_> = names.into_iter().flat_map(of_name).filter(Permissions::may_connect).collect();
         let result = check(&rights);

@@ -444,6 +444,24 @@ async fn the_session_of_a_removed_user_keeps_queuing_although_a_token_could_have
 }
 
 #[tokio::test]
+async fn the_session_of_a_user_is_filtered_by_its_own_rules_unless_it_has_used_a_token() {
+    for (password, queues) in [(None, false), (Some(""), true)] {
+        let providers = [Arc::new(Tokens) as _, Arc::<Removable>::default() as _];
+        let access = Access::open(AccessConfig::default()).unwrap().with_providers(providers);
+        let cluster = Cluster::start_with(1, RetainConfig::default(), access).await;
+        set_rules(&cluster, "user ann\ntopic #");
+        let mut device = cluster.connect(0, login((Some("ann"), password), persistent(Version::V5, "device"))).await;
+        device.subscribe("own", QoS::AtLeastOnce).await;
+        let node = &cluster.members[0].node;
+        let id = ClientKey { tenant: TenantId::default(), client: ClientId::new("device").unwrap() };
+        let incarnation = node.inbox.ownership(&id).unwrap().version.incarnation;
+        let may_receive =
+            |topic| node.may_receive(&id.tenant, &id.client, incarnation, &TopicName::new(topic).unwrap());
+        assert_eq!(["own", "other"].map(may_receive), [true, queues]);
+    }
+}
+
+#[tokio::test]
 async fn an_anonymous_session_keeps_queuing_for_a_user_if_it_is_imported_or_passwords_are_required() {
     assert!(queues_for_anonymous(Anonymous::Never, SessionRules::OfOwner).await);
     assert!(queues_for_anonymous(Anonymous::Always, SessionRules::Unknown).await);

@@ -154,7 +154,7 @@ impl Identity {
     pub(super) fn session_rules(&self, access: &Access) -> SessionRules {
         match &self.principal {
             Some(client) if access.has_rules_of_login(client, self.connect_info.is_some()) => SessionRules::OfLogin,
-            Some(client) if client.is_cluster_user() || access.is_listed(client) => SessionRules::OfListedOwner,
+            Some(client) if access.has_used_account(client) => SessionRules::OfListedOwner,
             _ => SessionRules::OfOwner,
         }
     }

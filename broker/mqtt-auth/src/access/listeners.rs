@@ -4,7 +4,7 @@ use super::{Access, AccessError, Comparison, ListenerTag, open_providers, open_r
 use crate::certificate::Certificate;
 use crate::known_devices::KnownDevices;
 use crate::registry::Setup;
-use crate::{Anonymous, Permissions, Principal, ProviderKind, ProviderSpec, Rights, Standing};
+use crate::{Anonymous, Permissions, Principal, Provider, ProviderKind, ProviderSpec, Rights, Standing};
 use parking_lot::Mutex;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -34,6 +34,11 @@ pub(super) struct Listener {
     pub(super) tag: ListenerTag,
     pub(super) has_own_providers: bool,
     pub(super) has_own_rules: bool,
+}
+
+/// Returns whether a provider has an account with a client's name. The certificate provider lists every name.
+fn lists((name, provider): &(String, Arc<dyn Provider>), client: &Principal) -> bool {
+    client.user.is_some() && name != Certificate::NAME && matches!(provider.standing(client), Standing::Listed(_))
 }
 
 impl Access {
@@ -138,6 +143,22 @@ impl Access {
         self.by_name_at(client, ListenerTag::UNKNOWN)
     }
 
+    /// Like [`Self::by_name`], for a client that [has used an account](Self::has_used_account). The list is empty once
+    /// that user is removed.
+    #[must_use]
+    pub fn by_account(&self, client: &Principal) -> Vec<Permissions> {
+        let has_account = |access: &&Self| access.providers.iter().any(|provider| lists(provider, client));
+        self.candidates(ListenerTag::UNKNOWN, has_account).iter().map(|it| it.permissions_here(client)).collect()
+    }
+
+    /// Returns whether a connected client has logged in as a user of the cluster or of a file, rather than with a JWT,
+    /// a service or a certificate that has the same name.
+    #[must_use]
+    pub fn has_used_account(&self, client: &Principal) -> bool {
+        let provider = client.accepted.as_ref().and_then(|it| self.of(client).providers.get(it.provider?));
+        client.is_cluster_user() || provider.is_some_and(|provider| lists(provider, client))
+    }
+
     /// Like [`Self::by_name`], for a client of this listener.
     pub(super) fn by_name_at(&self, client: &Principal, listener: ListenerTag) -> Vec<Permissions> {
         self.at_each_listener(client, listener, |access| match access.standing(client) {
@@ -198,8 +219,7 @@ impl Access {
     /// Returns whether a client's name is among the users of the cluster or of a file, at any listener.
     #[must_use]
     pub fn is_listed(&self, client: &Principal) -> bool {
-        let mut lists = self.all_providers().filter(|(name, _)| name != Certificate::NAME);
-        client.user.is_some() && lists.any(|(_, provider)| matches!(provider.standing(client), Standing::Listed(_)))
+        self.all_providers().any(|provider| lists(provider, client))
     }
 
     /// Returns whether a file has a user of the default tenant with this name, at any listener.
