@@ -2,7 +2,7 @@
 //! these get the message if the session does not.
 
 use base_types::wire::{Reader, WireError, put_varint};
-use base_types::{Message, QoS, SharedFilter, SubscriptionFilter};
+use base_types::{Message, SharedFilter, SubscriptionFilter};
 use bytes::BufMut;
 use std::sync::Arc;
 
@@ -85,13 +85,11 @@ impl Groups {
     }
 
     /// Returns whether a subscription can be the reason why a message with this list is queued. A shared one must have
-    /// chosen the session, if that is recorded, which it never is for a QoS 0 message.
+    /// chosen the session, if that is recorded.
     #[must_use]
     pub fn fits(&self, filter: &SubscriptionFilter, message: &Message) -> bool {
         match filter {
-            SubscriptionFilter::Shared(shared) if self.is_recorded && message.qos > QoS::AtMostOnce => {
-                self.ids().contains(&GroupId::of(shared))
-            }
+            SubscriptionFilter::Shared(shared) if self.is_recorded => self.ids().contains(&GroupId::of(shared)),
             _ => filter.stream().is_none() && filter.topic_filter().matches(&message.topic),
         }
     }

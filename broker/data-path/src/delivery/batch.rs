@@ -14,6 +14,7 @@
 //! - the generation of the tenant, if a flag announces it; release 0.3.0 knows only generation 0, which has no flag
 //! - the tenant
 //! - the receivers: a shared subscription, or a client; nothing for [`BatchTarget::Subscribers`]
+//! - the shared subscriptions that have chosen that client, if a flag announces them; release 0.3.0 can't read them
 //! - the length of the message in four bytes, and the message itself
 //!
 //! Format 3 ends with eight bytes: the number of access changes that the sending node knows. Release 0.3.0 reads only
@@ -24,6 +25,7 @@ use super::ordered::OrderKey;
 use base_types::wire::{Reader, WireError, put_prefixed, put_varint};
 use base_types::{ClientId, ConnectionOrder, Message, SharedFilter, SubscriptionFilter, TenantId};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use inbox_api::Groups;
 use smallvec::SmallVec;
 
 const FORMAT: u8 = 2;
@@ -31,6 +33,8 @@ const FORMAT_WITH_ACCESS: u8 = 3;
 const SUBSCRIBERS: u8 = 1;
 const GROUP: u8 = 2;
 const CLIENT: u8 = 3;
+/// Flag in the first byte of a message: shared subscriptions follow the client.
+const HAS_GROUPS: u8 = 0x10;
 /// Flag in the first byte of a message: the generation of the tenant follows.
 const HAS_GENERATION: u8 = 0x20;
 /// Flag in the first byte of a message: the number of the publisher's connection follows.
@@ -45,8 +49,8 @@ pub(crate) enum BatchTarget {
     Subscribers,
     /// One member of a shared subscription, chosen among the members whose session is not persistent.
     Group(SharedFilter),
-    /// The connected persistent session of this client. The message is delivered with QoS 0.
-    Client { client: ClientId, retain: bool, identifiers: SmallVec<[u32; 1]> },
+    /// The connected persistent session of this client. The message is delivered with QoS 0. `groups` have chosen it.
+    Client { client: ClientId, retain: bool, identifiers: SmallVec<[u32; 1]>, groups: Groups },
 }
 
 /// Message in a received batch.
@@ -111,7 +115,8 @@ impl NodeBatch {
         let kind = match target {
             BatchTarget::Subscribers => SUBSCRIBERS,
             BatchTarget::Group(_) => GROUP,
-            BatchTarget::Client { .. } => CLIENT,
+            BatchTarget::Client { groups, .. } if groups.is_empty() => CLIENT,
+            BatchTarget::Client { .. } => CLIENT | HAS_GROUPS,
         };
         let kind = if generation == 0 { kind } else { kind | HAS_GENERATION };
         match source {
@@ -130,12 +135,15 @@ impl NodeBatch {
         match target {
             BatchTarget::Subscribers => self.topics.push(OrderKey::of_topic(tenant, message)),
             BatchTarget::Group(shared) => SubscriptionFilter::Shared(shared.clone()).encode_to(body),
-            BatchTarget::Client { client, retain, identifiers } => {
+            BatchTarget::Client { client, retain, identifiers, groups } => {
                 put_prefixed(body, client.as_str().as_bytes());
                 body.put_u8(u8::from(*retain));
                 put_varint(body, identifiers.len() as u64);
                 for identifier in identifiers {
                     put_varint(body, u64::from(*identifier));
+                }
+                if !groups.is_empty() {
+                    groups.encode_to(body);
                 }
             }
         }
@@ -198,7 +206,7 @@ impl BatchReader {
         let value = if kind & HAS_GENERATION == 0 { 0 } else { r.varint()? };
         let generation = u32::try_from(value).map_err(|_| WireError::Invalid { what: "a generation", value })?;
         let tenant = TenantId::new(r.text("tenant")?).map_err(|_| WireError::Text("tenant"))?;
-        let target = match kind & !(HAS_GENERATION | HAS_CONNECTION | IS_RECENT) {
+        let target = match kind & !(HAS_GROUPS | HAS_GENERATION | HAS_CONNECTION | IS_RECENT) {
             SUBSCRIBERS => BatchTarget::Subscribers,
             GROUP => match SubscriptionFilter::decode(r)? {
                 SubscriptionFilter::Shared(shared) => BatchTarget::Group(shared),
@@ -213,7 +221,7 @@ impl BatchReader {
                     let invalid = WireError::Invalid { what: "a subscription identifier", value };
                     identifiers.push(u32::try_from(value).map_err(|_| invalid)?);
                 }
-                BatchTarget::Client { client, retain, identifiers }
+                BatchTarget::Client { client, retain, identifiers, groups: Groups::decode(r, kind & HAS_GROUPS != 0)? }
             }
             other => return Err(WireError::Invalid { what: "the kind of a message", value: u64::from(other) }),
         };
@@ -261,11 +269,14 @@ mod tests {
             panic!("shared")
         };
         let client = ClientId::new("c").unwrap();
-        vec![
-            BatchTarget::Subscribers,
-            BatchTarget::Group(shared),
-            BatchTarget::Client { client, retain: true, identifiers: SmallVec::from_slice(&[1, 300]) },
-        ]
+        let identifiers = SmallVec::from_slice(&[1, 300]);
+        let of = |groups| BatchTarget::Client {
+            client: client.clone(),
+            retain: true,
+            identifiers: identifiers.clone(),
+            groups,
+        };
+        vec![BatchTarget::Subscribers, of(Groups::default()), of(Groups::of(&shared)), BatchTarget::Group(shared)]
     }
 
     proptest! {
@@ -274,7 +285,7 @@ mod tests {
             let (mut batch, tenant) = (NodeBatch::default(), TenantId::default());
             let mut sent = Vec::new();
             for (at, payload) in payloads.into_iter().enumerate() {
-                let (target, message) = (aims()[at % 3].clone(), message(payload));
+                let (target, message) = (aims()[(at + at / 4) % 4].clone(), message(payload));
                 let connection = ConnectionOrder { incarnation: 3, number: at as u64 };
                 let source = (at % 4 > 0).then_some(PublisherConnection { connection, is_recent: at % 4 == 3 });
                 let generation = [0, 1, 0, 300, u32::MAX][at % 5];

@@ -300,11 +300,8 @@ impl Node {
                 Some(Picked::Live(target)) => into.live.push(target),
                 Some(Picked::Node(node)) => into.nodes.push((node, BatchTarget::Group((*group.filter).clone()))),
                 Some(Picked::Inbox(inbox)) => {
-                    let mut receiver = to_receiver(inbox, message, QoS::ExactlyOnce);
-                    if message.qos > QoS::AtMostOnce {
-                        receiver.groups = Groups::of(&group.filter);
-                    }
-                    into.inboxes.push(receiver);
+                    let groups = Groups::of(&group.filter);
+                    into.inboxes.push(InboxReceiver { groups, ..to_receiver(inbox, message, QoS::ExactlyOnce) });
                 }
                 None if !group.inboxes.is_empty() || live.member_count(tenant, &group.filter) > 0 => {
                     self.metrics.node().dropped.inc(counters::NOT_AUTHORIZED);
@@ -427,10 +424,14 @@ impl Node {
                 return true;
             }
             let (retain, identifiers) = (receiver.retain, receiver.subscription_identifiers[..].into());
+            let mut groups = std::mem::take(&mut receiver.groups);
             if let Some(session) = self.registry.find(&id) {
-                into.live.push(Target::by_client_id(session, retain, identifiers));
+                into.live.push(Target::by_client_id(session, retain, identifiers, groups));
             } else if let Some(run) = self.inbox.holder(&id).filter(|run| self.other_nodes.is_alive(*run)) {
-                into.nodes.push((run.node, BatchTarget::Client { client: id.client, retain, identifiers }));
+                if !groups.is_empty() && !self.inbox.records_groups() {
+                    groups.clear();
+                }
+                into.nodes.push((run.node, BatchTarget::Client { client: id.client, retain, identifiers, groups }));
             } else {
                 self.metrics.node().dropped.inc(counters::OFFLINE);
                 self.events.dropped.add(&id, counters::OFFLINE, 1, "");

@@ -78,7 +78,8 @@ async fn a_node_with_stale_routes_reaches_a_session_only_through_its_current_sub
         device.subscribe_all(others.iter().copied().chain(["open/+", "$share/g/jobs/#"]), QoS::AtMostOnce).await;
         let (stale, tenant) = (&cluster.members[0].node, TenantId::default());
         let client = ClientId::new("device").unwrap();
-        let target = BatchTarget::Client { client, retain: false, identifiers: Default::default() };
+        let target =
+            BatchTarget::Client { client, retain: false, identifiers: Default::default(), groups: Default::default() };
         for topic in ["secret", "open/1", "jobs/1"] {
             let message = Message {
                 topic: TopicName::new(topic).unwrap(),
@@ -507,6 +508,29 @@ async fn a_denied_job_that_another_node_returns_reaches_the_authorized_member() 
     for _ in 0..JOBS {
         publisher.publish(publish("jobs/x", "job", QoS::AtLeastOnce, 1)).await;
         assert_eq!(allowed.payload().await, "job");
+    }
+}
+
+#[tokio::test]
+async fn a_denied_job_with_qos_0_reaches_the_authorized_member_of_each_group() {
+    let (none, once) = (QoS::AtMostOnce, QoS::AtLeastOnce);
+    // A retained job takes the member's queue.
+    for (subscribed, qos, retain) in [(none, once, false), (once, none, false), (once, none, true)] {
+        let cluster = start_with_tokens(2, Division::Whole).await;
+        let mut denied = cluster.connect(1, login(DENIED_A_JOB, persistent(Version::V5, "denied"))).await;
+        denied.subscribe_all(["$share/a/jobs/#", "$share/b/jobs/#", "jobs/#"], subscribed).await;
+        let mut stored = cluster.connect(0, login(ANN_WITH_TOKEN, persistent(Version::V5, "stored"))).await;
+        stored.subscribe("$share/a/jobs/#", once).await;
+        let mut live = cluster.connect(0, login(BOSS, clean(Version::V5, "live"))).await;
+        live.subscribe("$share/b/jobs/#", once).await;
+        for node in 0..2 {
+            let mut publisher = cluster.connect(node, login(BOSS, clean(Version::V5, "publisher"))).await;
+            for (job, id) in ["1", "2", "3", "4"].into_iter().zip(1..) {
+                let packet = Publish { retain, ..publish("jobs/x", job, qos, id) };
+                publisher.send(Packet::Publish(packet)).await;
+                assert_eq!([stored.payload().await, live.payload().await], [job, job], "{subscribed:?} {retain}");
+            }
+        }
     }
 }
 

@@ -153,12 +153,7 @@ impl Shard {
             return self.count_dropped(counters::OFFLINE, 1);
         }
         if !conn_ref.identity.may_receive(&self.node.access, &message.topic) {
-            // A member of a shared subscription may have lost its access since it was chosen.
-            let (group, generation) = (target.group.as_deref(), conn_ref.identity.generation());
-            if !group.is_some_and(|(tenant, group)| self.node.deliver_to_group(tenant, generation, group, message, &[]))
-            {
-                self.count_dropped(counters::NOT_AUTHORIZED, 1);
-            }
+            self.pass_on_denied_delivery(&conn_ref, message, &target);
             let (tenant, client) = (&conn_ref.identity.tenant.id, conn_ref.session.client_id());
             self.trace_denied(at.wall, tenant, client, Some(&message.topic), "delivery");
             return;
@@ -208,6 +203,25 @@ impl Shard {
             self.write(&mut conn_ref, at.now);
         }
         self.mark_dirty(conn, &mut conn_ref);
+    }
+
+    /// Gives a message that a client may not receive to other members of the shared subscriptions that have chosen it.
+    /// The client may have lost its access since, or have rules that only its connection knows.
+    fn pass_on_denied_delivery(&self, conn: &Conn, message: &Arc<Message>, target: &Target) {
+        let generation = conn.identity.generation();
+        let lost = match (target.group.as_deref(), target.chosen_by.as_deref().zip(conn.inbox())) {
+            (Some((tenant, group)), _) => {
+                usize::from(!self.node.deliver_to_group(tenant, generation, group, message, &[]))
+            }
+            (None, Some((groups, (id, version)))) => {
+                let is_taken = |group| self.node.deliver_denied((&id, version.incarnation), generation, group, message);
+                groups.ids().iter().filter(|group| !is_taken(**group)).count()
+            }
+            (None, None) => 1,
+        };
+        if lost > 0 {
+            self.count_dropped(counters::NOT_AUTHORIZED, lost as u64);
+        }
     }
 
     /// Returns whether the persistent session of a connection has a subscription that matches a topic.

@@ -2,6 +2,7 @@
 
 use super::SessionRef;
 use base_types::{QoS, SharedFilter, SubscriptionOptions, TenantId};
+use inbox_api::Groups;
 use smallvec::SmallVec;
 use std::sync::Arc;
 
@@ -20,6 +21,8 @@ pub struct Target {
     /// Whether the connection was found by the client id in a route. That route may belong to an earlier session, or to
     /// a subscription that has ended.
     pub(crate) is_by_client_id: bool,
+    /// Shared subscriptions that have chosen such a connection, and choose another if it may not receive the message.
+    pub(crate) chosen_by: Option<Box<Groups>>,
 }
 
 // Most messages clone their targets, and `SmallVec` would use an iterator even for an empty list.
@@ -27,7 +30,7 @@ impl Clone for Target {
     #[inline]
     fn clone(&self) -> Self {
         let identifiers = if self.identifiers.is_empty() { SmallVec::new() } else { self.identifiers.clone() };
-        Self { identifiers, group: self.group.clone(), ..*self }
+        Self { identifiers, group: self.group.clone(), chosen_by: self.chosen_by.clone(), ..*self }
     }
 }
 
@@ -41,12 +44,19 @@ impl Target {
             identifiers: options.identifier.into_iter().collect(),
             group: None,
             is_by_client_id: false,
+            chosen_by: None,
         }
     }
 
     /// Returns the target for a QoS 0 delivery to the connection of a persistent session.
-    pub(crate) fn by_client_id(session: SessionRef, retain: bool, identifiers: SmallVec<[u32; 1]>) -> Self {
-        Self { session, qos: QoS::AtMostOnce, retain, identifiers, group: None, is_by_client_id: true }
+    pub(crate) fn by_client_id(
+        session: SessionRef,
+        retain: bool,
+        identifiers: SmallVec<[u32; 1]>,
+        groups: Groups,
+    ) -> Self {
+        let chosen_by = (!groups.is_empty()).then(|| Box::new(groups));
+        Self { session, qos: QoS::AtMostOnce, retain, identifiers, group: None, is_by_client_id: true, chosen_by }
     }
 }
 

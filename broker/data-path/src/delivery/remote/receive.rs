@@ -111,9 +111,9 @@ impl OtherNodes {
                         Some(target) => targets.push(target),
                         None => put_varint(&mut delivered.answer, at),
                     },
-                    BatchTarget::Client { client, retain, identifiers } => {
+                    BatchTarget::Client { client, retain, identifiers, groups } => {
                         let session = node.registry.find(&ClientKey { tenant, client });
-                        match session.map(|session| Target::by_client_id(session, retain, identifiers)) {
+                        match session.map(|session| Target::by_client_id(session, retain, identifiers, groups)) {
                             Some(target) => targets.push(target),
                             None => node.metrics.node().dropped.inc(counters::OFFLINE),
                         }

@@ -5,8 +5,8 @@ use crate::delivery::batch::BatchTarget;
 use crate::delivery::live::{LiveTable, Target};
 use crate::delivery::node::Node;
 use crate::delivery::routing::chosen::insert_for;
-use crate::delivery::routing::denials::{Denials, publisher_of};
-use crate::delivery::routing::to_receiver;
+use crate::delivery::routing::denials::{Denials, publisher_of, with_denial};
+use crate::delivery::routing::{DeliveryPath, Receivers, to_receiver};
 use crate::records::counters;
 use base_types::{ClientId, ClientKey, Message, NodeId, NodeRun, QoS, SharedFilter, SharedMode, TenantId};
 use dist_worker::api::{GroupMatch, InboxMatch, Matches};
@@ -222,6 +222,31 @@ impl Node {
         let is_own = self.routes_belong_to(tenant, generation)
             || !matches!(picked, Some(Picked::Inbox(_))) && self.tenants.generation(tenant) == generation;
         is_own && self.deliver_to_member(picked, tenant, shared, message, tried)
+    }
+
+    /// Like [`Self::deliver_to_group`], for a message that a persistent session was to get directly, and may not
+    /// receive. Records the denial.
+    pub(crate) fn deliver_denied(
+        self: &Arc<Self>,
+        (ClientKey { tenant, client }, incarnation): (&ClientKey, u64),
+        generation: u32,
+        group: GroupId,
+        message: &Message,
+    ) -> bool {
+        let denied = with_denial(message, client, incarnation).map(Arc::new);
+        let Some((message, shared)) = denied.zip(self.find_group(tenant, group, message)) else { return false };
+        match self.pick_except(tenant, &shared, &message, &[], &Denials::of(&message)) {
+            _ if !self.routes_belong_to(tenant, generation) => false,
+            // Such a delivery needs neither a queue nor a quorum.
+            Some(Picked::Inbox(member)) if member.options.qos.min(message.qos) == QoS::AtMostOnce => {
+                let Some(receiver) = self.inbox_receiver(tenant, &shared, member, &message) else { return false };
+                let mut to = Receivers { inboxes: vec![receiver], ..Receivers::default() };
+                self.address_sessions(tenant, &message, DeliveryPath::default(), &mut to);
+                self.deliver_everywhere(tenant, &message, &mut to.live, &to.nodes);
+                true
+            }
+            picked => self.deliver_to_member(picked, tenant, &shared, &message, &[]),
+        }
     }
 
     /// Like [`Self::deliver_to_group`], for a member that is already chosen.
