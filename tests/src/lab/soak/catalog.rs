@@ -304,7 +304,7 @@ pub(super) static KINDS: &[Kind] = &[
         "deny-worker",
         Access,
         revocations::deny_worker,
-        &[("jobs", &["live", "queued", "in-power-cut", "at-renewal"])],
+        &[("jobs", &["live", "queued", "in-power-cut", "at-renewal", "at-qos-0"])],
     ),
     action("try-hostile-names", Access, names::probe, &[]),
     action(

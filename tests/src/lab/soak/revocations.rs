@@ -3,6 +3,7 @@
 use super::access::{SPREADS, delay_route_store};
 use super::accounting::{Ledger, SETTLES};
 use super::faults::FaultKind;
+use super::names::sign;
 use super::site::{Site, TIMEOUT};
 use super::tenants::{PASSWORD, add_user, ask, login, request, topics};
 use crate::lab::findings::Breach;
@@ -422,7 +423,7 @@ pub(super) fn deny_worker(site: &mut Site<'_>) -> io::Result<()> {
     if site.step.is("jobs", "at-renewal") {
         return super::groups::deny_at_renewal(site);
     }
-    if !site.step.is("jobs", "live") {
+    if matches!(site.step.get("jobs"), "queued" | "in-power-cut") {
         return super::groups::deny_queued_jobs(site);
     }
     site.without_fault(|site| {
@@ -438,6 +439,16 @@ pub(super) fn deny_worker(site: &mut Site<'_>) -> io::Result<()> {
         let mut clean = connect(site, there, &tenant, Connect::clean(Level::V5, "clean"))?;
         for worker in [&mut allowed, &mut stored, &mut clean] {
             subscribe(worker, "$share/group/#")?;
+        }
+        // These workers get their jobs without a queue.
+        let mut direct = Vec::new();
+        for (id, mqtt) in [("near", here), ("far", there)].into_iter().filter(|_| site.step.is("jobs", "at-qos-0")) {
+            let jwt = sign(json!({"aud": "mqtt", "tenant": tenant, "sub": id, "acl": deny}));
+            let mut worker = Client::connect(mqtt, &Connect { jwt: Some(&jwt), ..Connect::persistent(Level::V5, id) })?;
+            if let code @ 1.. = worker.subscribe("$share/group/#", 0)? {
+                return Err(io::Error::other(format!("the subscription of {id} got the code {code:#x}")));
+            }
+            direct.push(worker);
         }
         let mut writer = connect(site, here, &tenant, Connect::clean(Level::V5, "writer"))?;
         let jobs = site.beside_clients(TIMEOUT, move || {
