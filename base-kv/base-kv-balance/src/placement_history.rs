@@ -12,9 +12,10 @@
 
 use crate::view::{leaders, replicas};
 use base_kv_api::RangeId;
-use base_kv_api::balance::{Command, Landscape, Liveness};
+use base_kv_api::balance::{Command, Landscape, Liveness, NodeView, RegionState};
 use base_types::{NodeId, NodeRun};
 use std::collections::{BTreeMap, BTreeSet};
+use std::mem::{Discriminant, discriminant};
 use std::time::Duration;
 
 /// Number of times that a range may get the same placement without a wait, because outdated views can cause one or two
@@ -38,10 +39,19 @@ enum Place {
     Members { voters: BTreeSet<NodeId>, learners: BTreeSet<NodeId> },
 }
 
-/// The state of all nodes, without log positions. For each node, the tuple contains how often the node has been
-/// started, a number for its liveness, and whether it is draining, outdated and known. When this state changes,
-/// balancers may have reason to move replicas.
-type Circumstances = BTreeMap<NodeId, (NodeRun, u8, [bool; 3])>;
+/// The state of a node, without log positions. When it changes, balancers may have reason to move replicas.
+#[derive(Debug, PartialEq, Eq)]
+struct NodeState {
+    run: NodeRun,
+    liveness: Discriminant<Liveness>,
+    draining: bool,
+    outdated: bool,
+    known: bool,
+    region: RegionState,
+    settings: BTreeMap<String, String>,
+}
+
+type Circumstances = BTreeMap<NodeId, NodeState>;
 
 #[derive(Debug, Default)]
 struct Past {
@@ -76,16 +86,16 @@ pub(crate) struct PlacementHistory {
 }
 
 fn circumstances(landscape: &Landscape) -> Circumstances {
-    let state = |liveness| match liveness {
-        Liveness::Alive => 0,
-        Liveness::Dead(_) => 1,
-        Liveness::Left(_) => 2,
-        Liveness::Removed(_) => 3,
+    let state = |&NodeView { run, ref liveness, draining, outdated, known, region, ref settings, .. }| NodeState {
+        run,
+        liveness: discriminant(liveness),
+        draining,
+        outdated,
+        known,
+        region,
+        settings: settings.clone(),
     };
-    let nodes = landscape.nodes.iter();
-    nodes
-        .map(|(id, node)| (*id, (node.run, state(node.liveness), [node.draining, node.outdated, node.known])))
-        .collect()
+    landscape.nodes.iter().map(|(id, node)| (*id, state(node))).collect()
 }
 
 impl PlacementHistory {

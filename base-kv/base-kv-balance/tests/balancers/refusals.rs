@@ -3,7 +3,7 @@
 use crate::policies::{RANGE, node, nodes, on, replica_cnt, seconds, with_range};
 use crate::recovery::lost_majority;
 use base_kv_api::RangeId;
-use base_kv_api::balance::{Balancer, Command, Decision, Landscape};
+use base_kv_api::balance::{Balancer, Command, Decision, Landscape, NodeView, RegionState};
 use base_kv_api::recovery::Survey;
 use base_kv_balance::{Controller, Recovery, RecoveryMode, UnreachableReplicaRemoval};
 use std::time::Duration;
@@ -114,6 +114,19 @@ fn a_range_regains_its_voter_while_the_commands_of_earlier_ranges_are_delayed() 
     controller.settled(seconds(3), Ok(()));
     assert_eq!(next_range(&mut controller, 31, &demoted(&[8, 9])), None, "the delay is as long as before");
     assert_eq!(next_range(&mut controller, 32, &demoted(&[8, 9])), Some(8));
+}
+
+#[test]
+fn a_placement_may_return_at_once_after_an_operator_has_changed_the_region_or_a_setting() {
+    let changes: [fn(&mut NodeView); 2] = [
+        |node| node.region = RegionState::Voting,
+        |node| drop(node.settings.insert("RangeLeaderBalancer.option".to_owned(), "new".to_owned())),
+    ];
+    for change in changes {
+        let mut landscape = demoted(&[8, 9]);
+        change(node(&mut landscape, 2));
+        assert_eq!(next_range(&mut after_lost_votes(), 3, &landscape), Some(8));
+    }
 }
 
 /// Nodes gossip the report, and decide again when gossip changes.
