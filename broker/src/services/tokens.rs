@@ -224,8 +224,13 @@ impl telemetry::Tokens for Tokens {
             None => self.by_hash.read().values().cloned().collect::<Vec<_>>(),
         };
         let holder = self.find_by(candidates, |token| proof(login, token) == proven)?;
-        // A restore brings back a removed token with its hash, but in a new version.
-        entry.value.get("version").is_none_or(|version| *version == json!(holder.version)).then_some(holder)
+        // A restore brings back a removed token with its hash, but in a new version. A login without a version is from
+        // release 0.3.0, so its token was written before the import.
+        let is_same = match entry.value.get("version") {
+            Some(version) => *version == json!(holder.version),
+            None => holder.version.zip(self.view.head()).is_none_or(|((written, _), head)| written < head.imported.0),
+        };
+        is_same.then_some(holder)
     }
 
     fn is_disabled(&self, tenant: &str) -> bool {

@@ -20,11 +20,17 @@ struct Fixture {
 
 impl Fixture {
     async fn new() -> Self {
+        Self::upgraded(&[]).await
+    }
+
+    /// Starts with the rows that an earlier release has gossiped.
+    async fn upgraded(rows: &[(Key, Option<Row>)]) -> Self {
         let (cluster, directory) = (Cluster::start(1).await, tempfile::tempdir().unwrap());
         let node = &cluster.members[0].node;
         let (coproc, feed) = MetadataCoproc::new(DistCoproc::new(node.run).0);
         let range = Arc::new(MemRange::new(coproc, Arc::clone(&node.clock)).unwrap());
         let store = Store::open(range, feed, node.run.node, Arc::clone(&node.calendar), directory.path());
+        store.view().set_interim(rows);
         store.import().await.unwrap();
         let logins = SharedSettings::open("logins", LOGINS_MAX, directory.path(), NodeId(1), None);
         let tokens = Tokens::new(node, store.view(), logins, vec![OwnToken::new("own", "own")]);
@@ -103,28 +109,25 @@ async fn a_login_ends_with_its_token_or_when_the_person_logs_out() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_login_does_not_return_with_its_restored_token() {
-    let (node, key) = (Fixture::new().await, key(None, "wall").unwrap());
-    let secret = node.add(token("wall", None)).await;
-    let login = node.tokens.log_in(secret.as_bytes()).await.unwrap();
-    let saved = node.store.view().cached_row(&key).unwrap().value;
+async fn a_login_survives_an_upgrade_but_does_not_return_with_its_restored_token() {
+    let (key, value) = (key(None, "wall").unwrap(), json!({"hash": hash(b"secret"), "role": "view"}).to_string());
+    let version = Version { number: 1, node: NodeId(1) };
+    let row = Row { version, created: version, changed: WallMs(1), until: None, value: value.clone() };
+    let node = Fixture::upgraded(&[(key.clone(), Some(row))]).await;
+    let earlier = json!({ "proof": proof("earlier", &hash(b"secret")), "untilMillis": u64::MAX });
+    node.tokens.logins.set(&hash(b"earlier"), earlier).await.unwrap();
+    let logins = ["earlier", &node.tokens.log_in(b"secret").await.unwrap()];
+    let are_valid = || logins.map(|login| node.tokens.find_login(login).is_some_and(|holder| holder.name == "wall"));
+    assert_eq!(are_valid(), [true; 2]);
+
     assert!(remove(&node.editor(), &key.tenant, "wall").await.unwrap());
     let restore = |draft: &mut metadata_store::Draft<'_>| {
-        draft.put(key.clone(), saved.clone(), None);
+        draft.put(key.clone(), value.clone(), None);
         Ok(())
     };
     node.editor().edit("restore a backup", restore).await.unwrap();
-    assert!(node.holder(&secret).is_some());
-    assert_eq!(node.tokens.find_login(&login), None);
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_login_of_an_earlier_release_stays_valid() {
-    let node = Fixture::new().await;
-    let secret = node.add(token("wall", None)).await;
-    let login = json!({ "proof": proof("id", &hash(secret.as_bytes())), "untilMillis": u64::MAX });
-    node.tokens.logins.set(&hash(b"id"), login).await.unwrap();
-    assert_eq!(node.tokens.find_login("id").unwrap().name, "wall");
+    assert!(node.holder("secret").is_some());
+    assert_eq!(are_valid(), [false; 2]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
