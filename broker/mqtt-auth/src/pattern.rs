@@ -66,6 +66,23 @@ fn overlaps(a: &str, b: &str) -> bool {
     }
 }
 
+/// Returns the filter for the topics that match both filters, if there are any.
+pub(crate) fn intersection(a: &str, b: &str) -> Option<String> {
+    if !overlaps(a, b) {
+        return None;
+    }
+    let (mut a, mut b, mut levels) = (a.split('/'), b.split('/'), Vec::new());
+    loop {
+        match (a.next(), b.next()) {
+            (Some("#"), other) => break levels.extend(other.into_iter().chain(b)),
+            (other, Some("#")) => break levels.extend(other.into_iter().chain(a)),
+            (Some("+"), Some(level)) | (Some(level), Some(_)) => levels.push(level),
+            _ => break,
+        }
+    }
+    Some(levels.join("/"))
+}
+
 /// Replacement for a topic filter into which a client id or user name can't be inserted, because the name is missing or
 /// contains characters such as `/` or `+`. This wider pattern matches every topic that the filter may have been meant
 /// for.
@@ -138,6 +155,17 @@ mod tests {
         ] {
             assert_eq!(overlaps(a, b), want, "{a} {b}");
             assert_eq!(overlaps(b, a), want, "{b} {a}");
+        }
+    }
+
+    #[test]
+    fn an_intersection_matches_the_topics_of_both_filters() {
+        let filters = ["#", "+", "a", "a/#", "+/b", "a/+", "a/+/#", "+/+/c", "$x/#", "b/#"];
+        for (a, b) in filters.into_iter().flat_map(|a| filters.map(|b| (a, b))) {
+            for topic in ["a", "b", "a/a", "a/b", "b/b", "a/b/c", "a/b/c/d", "$x/b"] {
+                let matches = intersection(a, b).is_some_and(|both| filter_matches(&both, topic));
+                assert_eq!(matches, filter_matches(a, topic) && filter_matches(b, topic), "{a} {b} {topic}");
+            }
         }
     }
 

@@ -1,6 +1,6 @@
 //! Permissions of one client: the compiled access rules, and the checks for publishing, subscribing and receiving.
 
-use crate::pattern::Pattern;
+use crate::pattern::{Pattern, intersection};
 use base_types::{QoS, SharedFilter, SharedMode, SubscriptionFilter, TopicFilter, TopicName};
 use bytestring::ByteString;
 use std::sync::Arc;
@@ -500,19 +500,19 @@ impl Compiled {
     /// Denies a subscription that would get some messages only because of `limited`, a rule for other QoS levels.
     fn denial_behind(&self, limited: &Entry, filter: &str, qos: QoS) -> Option<(Subscribing, Option<Origin>)> {
         let Pattern::Filter(part) = &limited.pattern else { return None };
-        if limited.kinds.contain(qos, false) || !limited.pattern.overlaps(filter) {
+        if limited.kinds.contain(qos, false) {
             return None;
         }
-        let mut is_later = false;
+        let (both, mut is_later) = (intersection(part, filter)?, false);
         for entry @ Entry { allow, pattern, kinds, .. } in &self.receive {
             is_later |= std::ptr::eq(entry, limited);
             if !kinds.contain(qos, false) {
                 continue;
             }
-            if is_later && !allow && pattern.overlaps(filter) && pattern.overlaps(part) {
+            if is_later && !allow && pattern.overlaps(&both) {
                 return Some((Subscribing::Denied, Some(entry.origin())));
             }
-            if pattern.covers(filter) || pattern.covers(part) {
+            if pattern.covers(&both) {
                 return None;
             }
         }

@@ -337,10 +337,16 @@ mod tests {
             (json!([allow(0), allow(1), deny("a/#")]), [true, true, false]),
             (json!([allow(0), deny("b/#")]), [true; 3]),
             (json!([deny("a/secret"), allow(0)]), [true; 3]),
+            (json!([allow(0), deny("a/b/other")]), [true; 3]),
+            (json!([{"permission": "allow", "topic": "a/secret"}, allow(0), deny("a/#")]), [true; 3]),
         ] {
-            let (rights, all) = (of(&rules), SubscriptionFilter::parse(&"#".into()).unwrap());
-            assert_eq!(LEVELS.map(|level| rights.may_subscribe(&all, level) != Subscribing::Denied), wanted, "{rules}");
-            assert_eq!(LEVELS.map(|level| !rights.revokes(&all, level)), wanted, "{rules}");
+            let (rights, wide) = (of(&rules), SubscriptionFilter::parse(&"+/secret".into()).unwrap());
+            assert_eq!(
+                LEVELS.map(|level| rights.may_subscribe(&wide, level) != Subscribing::Denied),
+                wanted,
+                "{rules}"
+            );
+            assert_eq!(LEVELS.map(|level| !rights.revokes(&wide, level)), wanted, "{rules}");
         }
     }
 
