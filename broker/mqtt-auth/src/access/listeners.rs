@@ -143,12 +143,19 @@ impl Access {
         self.by_name_at(client, ListenerTag::UNKNOWN)
     }
 
-    /// Like [`Self::by_name`], for a client that [has used an account](Self::has_used_account). The list is empty once
-    /// that user is removed.
+    /// Like [`Self::by_name`], for a client that [has used an account](Self::has_used_account). Other logins count only
+    /// at the listeners that lack the account. The list is empty once its user is removed.
     #[must_use]
     pub fn by_account(&self, client: &Principal) -> Vec<Permissions> {
-        let has_account = |access: &&Self| access.providers.iter().any(|provider| lists(provider, client));
-        self.candidates(ListenerTag::UNKNOWN, has_account).iter().map(|it| it.permissions_here(client)).collect()
+        let mut all = Vec::new();
+        let is_listed = self.is_listed(client);
+        for access in self.candidates(ListenerTag::UNKNOWN, |access| is_listed && !access.providers.is_empty()) {
+            all.push(access.permissions_by_name(client));
+            if !access.providers.iter().any(|provider| lists(provider, client)) {
+                all.extend(access.permissions_by_certificate(client));
+            }
+        }
+        all
     }
 
     /// Returns whether a connected client has logged in as a user of the cluster or of a file, rather than with a JWT,
@@ -161,10 +168,15 @@ impl Access {
 
     /// Like [`Self::by_name`], for a client of this listener.
     pub(super) fn by_name_at(&self, client: &Principal, listener: ListenerTag) -> Vec<Permissions> {
-        self.at_each_listener(client, listener, |access| match access.standing(client) {
-            Standing::NoList => access.shared_permissions(client),
-            Standing::Listed(_) | Standing::Unknown => access.permissions_here(client),
-        })
+        self.at_each_listener(client, listener, |access| access.permissions_by_name(client))
+    }
+
+    /// Returns the permissions of a client at this listener, unless a JWT or a service gives it rules.
+    fn permissions_by_name(&self, client: &Principal) -> Permissions {
+        match self.standing(client) {
+            Standing::NoList => self.shared_permissions(client),
+            Standing::Listed(_) | Standing::Unknown => self.permissions_here(client),
+        }
     }
 
     /// Like [`Self::of_stored`], but `permissions` decides for each listener.

@@ -187,6 +187,19 @@ fn settings_that_no_listener_uses_allow_a_session_nothing() {
     assert_eq!([true, false].map(|has_all| receives(with_listener(&files, has_all))), [false, true]);
 }
 
+#[test]
+fn the_session_of_an_account_queues_what_a_certificate_allows_at_another_listener() {
+    let (files, tls) = (Files::new(&[("ann", "a")], Some(READS)), Files::new(&[], Some(WRITES)));
+    let certificate = ProviderSpec { name: "certificate".into(), options: json!({}) };
+    let providers = Some(vec![certificate]);
+    let listener =
+        ListenerAccess { name: "tls".into(), providers, acl_file: tls.config.acl_file, ..Default::default() };
+    let access = Access::open(AccessConfig { listeners: vec![listener], ..files.config.clone() }).unwrap();
+    let receives =
+        |user| access.by_account(&principal(Some(user), "c")).iter().any(|it| it.may_receive(&topic("plant/1")));
+    assert_eq!(["ann", "removed"].map(receives), [true, false]);
+}
+
 #[tokio::test]
 async fn a_session_depends_on_its_connection_if_another_node_lacks_its_listener() {
     let files = Files::new(&[("ann", "a")], None);
