@@ -833,6 +833,21 @@ async fn a_job_that_members_of_two_nodes_are_denied_counts_as_not_authorized() {
 }
 
 #[tokio::test]
+async fn an_ordered_group_skips_an_offline_member_that_would_not_queue_the_job() {
+    for (subscribed, qos) in [(QoS::AtMostOnce, QoS::AtLeastOnce), (QoS::AtLeastOnce, QoS::AtMostOnce)] {
+        let cluster = start_with_tokens(1, Division::Whole).await;
+        join_and_leave(&cluster, BOSS, "away", "$oshare/group/jobs/#", subscribed).await;
+        let mut worker = cluster.connect(0, login(BOSS, persistent(Version::V5, "worker"))).await;
+        worker.subscribe("$oshare/group/jobs/#", QoS::AtLeastOnce).await;
+        for id in ["a", "b", "c", "d", "e", "f", "g", "h"] {
+            let mut publisher = cluster.connect(0, login(BOSS, clean(Version::V5, id))).await;
+            publisher.send(Packet::Publish(publish("jobs/x", id, qos, 1))).await;
+            assert_eq!(worker.payload().await, id);
+        }
+    }
+}
+
+#[tokio::test]
 async fn a_denied_job_of_an_ordered_group_goes_to_the_member_that_now_serves_its_publisher() {
     const FILTER: &str = "$oshare/group/jobs/#";
     const PUBLISHERS: [&str; 8] = ["p1", "p2", "p3", "p4", "p5", "p6", "p7", "p8"];

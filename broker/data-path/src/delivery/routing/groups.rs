@@ -6,7 +6,7 @@ use crate::delivery::live::{LiveTable, Target};
 use crate::delivery::node::Node;
 use crate::delivery::routing::chosen::insert_for;
 use crate::delivery::routing::denials::{Denials, publisher_of, with_denial};
-use crate::delivery::routing::{DeliveryPath, Receivers, to_receiver};
+use crate::delivery::routing::{DeliveryPath, Receivers, queued_qos, to_receiver};
 use crate::records::counters;
 use base_types::{ClientId, ClientKey, Message, NodeId, NodeRun, QoS, SharedFilter, SharedMode, TenantId};
 use dist_worker::api::{GroupMatch, InboxMatch, Matches};
@@ -64,11 +64,12 @@ impl Node {
             self.pick_ordered(allowed, publisher_of(message), &[], || None)
                 .or_else(|| self.pick_ordered(denied, publisher_of(message), &[], || None))
         };
+        let connected = |m: &&InboxMatch| self.is_connected(tenant, &m.client);
         if shared.mode == SharedMode::Ordered {
-            let inboxes = group.inboxes.iter().filter(may_receive);
+            let queues = |it: &InboxMatch| it.options.qos.min(queued_qos(&it.client, message)) > QoS::AtMostOnce;
+            let inboxes = group.inboxes.iter().filter(|it| queues(it) || connected(it)).filter(may_receive);
             return self.pick_ordered(inboxes, publisher_of(message), &nodes, pick_live).or_else(pick_banned);
         }
-        let connected = |m: &&InboxMatch| self.is_connected(tenant, &m.client);
         let (online, away): (SmallVec<[&InboxMatch; 8]>, SmallVec<[&InboxMatch; 8]>) =
             group.inboxes.iter().partition(connected);
         let turn = group.turn.fetch_add(1, Ordering::Relaxed);
