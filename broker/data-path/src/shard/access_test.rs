@@ -772,6 +772,21 @@ async fn a_denied_job_is_passed_on_during_an_upgrade() {
 }
 
 #[tokio::test]
+async fn a_denied_job_with_qos_0_is_passed_on_from_another_node_during_an_upgrade() {
+    let cluster = start_with_tokens(2, Division::Whole).await;
+    let mut denied = cluster.connect(1, login(DENIED_A_JOB, persistent(Version::V5, "a"))).await;
+    denied.subscribe("$share/group/jobs/#", QoS::AtMostOnce).await;
+    let mut allowed = cluster.connect(0, login(BOSS, persistent(Version::V5, "b"))).await;
+    allowed.subscribe("$share/group/jobs/#", QoS::AtLeastOnce).await;
+    let mut publisher = cluster.connect(0, login(BOSS, clean(Version::V5, "publisher"))).await;
+    cluster.members.iter().for_each(|member| member.to_inboxes.is_mixed.store(true, Ordering::Relaxed));
+    for job in ["1", "2", "3", "4"] {
+        publisher.publish(publish("jobs/x", job, QoS::AtLeastOnce, 1)).await;
+        assert_eq!(allowed.payload().await, job);
+    }
+}
+
+#[tokio::test]
 async fn a_denied_job_is_passed_on_once_if_its_member_leaves_during_the_insert() {
     let cluster = start_with_tokens(1, Division::Whole).await;
     let (mut denied, mut allowed) = pass_job_with_fate(&cluster, Fate::Late).await;

@@ -6,10 +6,12 @@ use super::outbox::SHARE_FROM;
 use super::{Moment, Shard};
 use crate::delivery::live::Target;
 use crate::delivery::mailbox::{Authorize, ShardCommand};
+use crate::delivery::routing::Filters;
 use crate::machine::output::OutputShare;
 use crate::records::counters;
 use base_types::{Message, PacketId, QoS, TopicName, WallMs, filter_matches};
 use bytes::{Bytes, BytesMut};
+use inbox_api::Groups;
 use mqtt_codec::{PublishParts, Version};
 use mqtt_session::{Alias, Delivery, Event, queued_memory};
 use std::cell::RefCell;
@@ -209,7 +211,11 @@ impl Shard {
     /// The client may have lost its access since, or have rules that only its connection knows.
     fn pass_on_denied_delivery(&self, conn: &Conn, message: &Arc<Message>, target: &Target) {
         let generation = conn.identity.generation();
-        let lost = match (target.group.as_deref(), target.chosen_by.as_deref().zip(conn.inbox())) {
+        // While a node runs release 0.3.0, batches don't name the shared subscriptions.
+        let guessed = (target.is_by_client_id && !self.node.inbox.records_groups())
+            .then(|| Filters::parse(&conn.subscriptions.filters).group_of(&message.topic).map(Groups::of));
+        let chosen_by = target.chosen_by.as_deref().or(guessed.as_ref().and_then(Option::as_ref));
+        let lost = match (target.group.as_deref(), chosen_by.zip(conn.inbox())) {
             (Some((tenant, group)), _) => {
                 usize::from(!self.node.deliver_to_group(tenant, generation, group, message, &[]))
             }

@@ -46,7 +46,7 @@ impl Filters {
     }
 
     /// Returns the group to which a message on this topic belongs, if it came from a shared subscription.
-    fn group_of(&self, topic: &TopicName) -> Option<&SharedFilter> {
+    pub(crate) fn group_of(&self, topic: &TopicName) -> Option<&SharedFilter> {
         let shared = self.shared.iter().find(|shared| shared.filter.matches(topic))?;
         (!self.own.iter().any(|filter| filter.matches(topic))).then_some(shared)
     }
