@@ -535,6 +535,20 @@ async fn a_denied_job_with_qos_0_reaches_the_authorized_member_of_each_group() {
 }
 
 #[tokio::test]
+async fn a_denied_job_with_qos_0_is_not_queued_for_a_tenant_without_room() {
+    let cluster = start_with_tokens(1, Division::Whole).await;
+    join_and_leave(&cluster, BOSS, "allowed", "$share/group/jobs/#", QoS::AtLeastOnce).await;
+    let mut denied = cluster.connect(0, login(DENIED_A_JOB, persistent(Version::V5, "denied"))).await;
+    denied.subscribe("$share/group/jobs/#", QoS::AtMostOnce).await;
+    let mut publisher = cluster.connect(0, login(BOSS, clean(Version::V5, "publisher"))).await;
+    let node = &cluster.members[0].node;
+    node.tenants.default.set_exceeds_disk_share(true);
+    publisher.publish(publish("jobs/x", "job", QoS::AtLeastOnce, 1)).await;
+    until("the job is dropped", || node.metrics.node().dropped.get(counters::TENANT_QUOTA) == 1).await;
+    assert_eq!(node.inbox.stats().queued_messages, 0);
+}
+
+#[tokio::test]
 async fn a_denied_job_waits_for_an_authorized_member_that_is_banned() {
     let cluster = start_with_tokens(1, Division::Whole).await;
     let allowed = || login(ANN_WITH_TOKEN, persistent(Version::V5, "a"));

@@ -226,7 +226,7 @@ impl Node {
     }
 
     /// Like [`Self::deliver_to_group`], for a message that a persistent session was to get directly, and may not
-    /// receive. Records the denial.
+    /// receive. Records the denial. Also returns true if it has counted a drop for another cause.
     pub(crate) fn deliver_denied(
         self: &Arc<Self>,
         (ClientKey { tenant, client }, incarnation): (&ClientKey, u64),
@@ -244,6 +244,11 @@ impl Node {
                 let mut to = Receivers { inboxes: vec![receiver], ..Receivers::default() };
                 self.address_sessions(tenant, &message, DeliveryPath::default(), &mut to);
                 self.deliver_everywhere(tenant, &message, &mut to.live, &to.nodes);
+                true
+            }
+            // The message had no queue when it was admitted, so the tenant's quota has not applied to it yet.
+            Some(Picked::Inbox(_)) if self.tenants.find(tenant).queue_shortage().is_some() => {
+                self.metrics.node().dropped.inc(counters::TENANT_QUOTA);
                 true
             }
             picked => self.deliver_to_member(picked, tenant, &shared, &message, &[]),
