@@ -130,7 +130,8 @@ pub(crate) fn entry(allow: bool, topic: &str, client: &str, user: Option<&str>) 
 }
 
 /// Returns the `entry` for each way to read a topic filter. In `caf%c3%a9`, `%c` is part of a percent-encoded
-/// character. In `disk/%used`, some brokers see a placeholder and others don't, so a rule that denies applies to both.
+/// character. In `%cafe`, it may begin a percent-encoded byte, and in `disk/%used`, only some brokers see a
+/// placeholder. A rule that denies applies to all these readings.
 pub(crate) fn readings(
     allow: bool,
     topic: &str,
@@ -147,12 +148,16 @@ pub(crate) fn readings(
         }
         Some(entry)
     };
-    let usual = mask_characters(topic);
-    let other = (!allow).then(|| mask_inner_placeholders(topic));
-    read(&usual).into_iter().chain(other.filter(|other| *other != usual).and_then(|other| read(&other)))
+    let mut masked = vec![mask(topic, is_character)];
+    if !allow {
+        masked.push(mask(topic, |rest| rest.first().is_some_and(u8::is_ascii_hexdigit)));
+        masked.push(mask_inner_placeholders(topic));
+        masked.dedup();
+    }
+    masked.iter().filter_map(|masked| read(masked)).collect::<Vec<_>>().into_iter()
 }
 
-/// Masks each `%c` and `%u` that is not a whole level, like [`mask_characters`].
+/// Masks each `%c` and `%u` that is not a whole level, like [`mask`].
 pub(crate) fn mask_inner_placeholders(topic: &str) -> String {
     let masked = |level: &str| match level {
         "%c" | "%u" => level.to_owned(),
@@ -167,11 +172,11 @@ fn is_character(rest: &[u8]) -> bool {
         if digit.is_ascii_hexdigit() && last.is_ascii_hexdigit())
 }
 
-/// Replaces the `%` of each `%c` that begins a percent-encoded character, until [`readings`] has inserted the names. A
-/// null character stands in for it, because no topic filter or inserted name contains one.
-fn mask_characters(topic: &str) -> String {
+/// Replaces the `%` of each `%c` that `is_encoded` selects by the text after it. A null character stands in for it,
+/// because no topic filter or inserted name contains one.
+fn mask(topic: &str, is_encoded: fn(&[u8]) -> bool) -> String {
     let mut masked = topic.to_owned();
-    for (at, _) in topic.match_indices("%c").filter(|(at, _)| is_character(&topic.as_bytes()[at + 2..])) {
+    for (at, _) in topic.match_indices("%c").filter(|(at, _)| is_encoded(&topic.as_bytes()[at + 2..])) {
         masked.replace_range(at..=at, "\0");
     }
     masked

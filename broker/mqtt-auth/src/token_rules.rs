@@ -331,6 +331,7 @@ mod tests {
     fn a_wider_subscription_does_not_avoid_the_qos_condition_of_an_allow_rule() {
         let allow = |qos| json!({"permission": "allow", "action": "subscribe", "topic": "a/#", "qos": qos});
         let deny = |topic| json!({"permission": "deny", "action": "subscribe", "topic": topic});
+        assert!(!subscribes(&of(&json!([allow(0), deny("a/#")])), "#"));
         for (rules, wanted) in [
             (json!([allow(0), deny("a/#")]), [true, false, false]),
             (json!([allow(0), deny("a/secret")]), [true, false, false]),
@@ -355,6 +356,7 @@ mod tests {
         let rights = of(&json!([{"permission": "deny", "topic": "%u/%used"}]));
         let topics = ["ann/%used", "ann/annsed", "bob/%used"];
         assert_eq!(topics.map(|topic| publishes(&rights, topic, false)), [false, false, true]);
+        assert!(!publishes(&of(&json!([{"permission": "deny", "topic": "dev-%u/%cafe"}])), "dev-ann/%cafe", false));
     }
 
     #[test]

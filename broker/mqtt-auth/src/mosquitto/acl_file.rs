@@ -118,8 +118,12 @@ impl AclFile {
             });
             let patterns = self.0.patterns.iter().filter(applies).filter(|line| is_safe || line.access == Access::Deny);
             own.chain(patterns.flat_map(|line| {
-                let entries = readings(line.access != Access::Deny, &line.topic, client, user, named_entry);
-                entries.map(|entry| entry.of_rule(line.number))
+                let allow = line.access != Access::Deny;
+                let mut entries: Vec<_> = readings(allow, &line.topic, client, user, named_entry).collect();
+                // Mosquitto 2.0 inserts the client id even into a percent-encoded character.
+                let inserted = (!allow).then(|| named_entry(false, &line.topic, client, user)).flatten();
+                entries.extend(inserted.filter(|entry| !entries.contains(entry)));
+                entries.into_iter().map(|entry| entry.of_rule(line.number))
             }))
             .collect()
         };
@@ -250,6 +254,8 @@ mod tests {
     fn a_denied_pattern_covers_what_it_does_in_both_versions() {
         let ann = of("pattern deny disk/%used\npattern read disk/#\n", "c", Some("ann"));
         assert_eq!(["disk/%used", "disk/annsed", "disk/free"].map(|topic| rights(&ann, topic)), ["", "", "r"]);
+        let id = of("pattern deny %c3%a9\npattern read #\n", "id", None);
+        assert_eq!(["%c3%a9", "id3%a9", "other"].map(|topic| rights(&id, topic)), ["", "", "r"]);
     }
 
     #[test]
