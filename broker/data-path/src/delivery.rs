@@ -22,6 +22,7 @@ pub mod node;
 mod ordered;
 pub(crate) mod publish;
 mod quotas;
+pub(crate) mod receipt;
 pub(crate) mod remote;
 pub mod revived;
 #[cfg(test)]

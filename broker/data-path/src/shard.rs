@@ -80,6 +80,8 @@ mod removal_test;
 mod report;
 mod retained;
 mod review;
+#[cfg(test)]
+mod second_choice_test;
 mod serve;
 mod session;
 mod skim;

@@ -22,6 +22,7 @@
 
 use super::latest_connections::PublisherConnection;
 use super::ordered::OrderKey;
+use super::receipt::Receipt;
 use base_types::wire::{Reader, WireError, put_prefixed, put_varint};
 use base_types::{ClientId, ConnectionOrder, Message, SharedFilter, SubscriptionFilter, TenantId};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
@@ -53,6 +54,17 @@ pub(crate) enum BatchTarget {
     Client { client: ClientId, retain: bool, identifiers: SmallVec<[u32; 1]>, groups: Groups },
 }
 
+impl BatchTarget {
+    /// Returns how many shared subscriptions choose another member if these clients don't take the message.
+    pub(crate) fn groups(&self) -> usize {
+        match self {
+            Self::Subscribers => 0,
+            Self::Group(_) => 1,
+            Self::Client { groups, .. } => groups.ids().len(),
+        }
+    }
+}
+
 /// Message in a received batch.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct BatchMessage {
@@ -70,9 +82,11 @@ pub(crate) struct BatchMessage {
 pub(crate) struct NodeBatch {
     body: BytesMut,
     count: u32,
-    /// Whether the batch has a message for a shared subscription. If the receiving node has no member of this
-    /// subscription, the sender tries another node.
+    /// Whether the batch has a message for a shared subscription. If no member on the receiving node takes it, the
+    /// sender chooses another one.
     has_group: bool,
+    /// Receipts of jobs, by ascending position.
+    pub(crate) receipts: Vec<(u32, Receipt)>,
     /// Topics of the messages for [`BatchTarget::Subscribers`].
     topics: Vec<OrderKey>,
 }
@@ -111,7 +125,7 @@ impl NodeBatch {
             body.put_slice(&[FORMAT, 0]);
         }
         body.reserve(message.encoded_len_max() + tenant.as_str().len() + 64);
-        self.has_group |= matches!(target, BatchTarget::Group(_));
+        self.has_group |= target.groups() > 0;
         let kind = match target {
             BatchTarget::Subscribers => SUBSCRIBERS,
             BatchTarget::Group(_) => GROUP,
@@ -157,8 +171,13 @@ impl NodeBatch {
         self.count - 1
     }
 
+    /// Makes the acknowledgement of the message at this position wait for the answer, if its target needs one.
+    pub(crate) fn attach(&mut self, at: u32, target: &BatchTarget, receipt: Option<&Receipt>) {
+        self.receipts.extend(receipt.filter(|_| target.groups() > 0).map(|receipt| (at, receipt.clone())));
+    }
+
     /// Returns the encoded batch and its number of messages, and empties the batch. `access_changes` is the number of
-    /// access changes that this node knows.
+    /// access changes that this node knows. Receipts that the caller has left in the batch fail.
     pub(crate) fn take(&mut self, access_changes: u64) -> (Bytes, u32) {
         if access_changes > 0 && !self.is_empty() {
             self.body[0] = FORMAT_WITH_ACCESS;
@@ -166,6 +185,7 @@ impl NodeBatch {
         }
         self.has_group = false;
         self.topics.clear();
+        self.receipts.drain(..).for_each(|(_, receipt)| receipt.fail());
         let body = self.body.split().freeze();
         (body, std::mem::take(&mut self.count))
     }

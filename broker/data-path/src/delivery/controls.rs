@@ -8,7 +8,7 @@ use super::live::SessionRef;
 use super::mailbox::{ShardCommand, ShardHandle};
 use super::node::Node;
 use super::publish::{AtOnce, Publication, Refused};
-use super::routing::{DeliveryPath, Receivers};
+use super::routing::{DeliveryPath, Receivers, Search};
 use base_types::{
     ClientKey, ConnectionOrder, Message, NodeRun, SubscriptionFilter, SubscriptionOptions, TenantId, TopicName, WallMs,
 };
@@ -194,7 +194,7 @@ impl Node {
         let is_heard = found.count() > 0;
         if is_heard {
             let message = Arc::new(Message { payload: payload(), ..message });
-            self.deliver_everywhere(tenant, &message, &mut found.live, &found.nodes);
+            self.deliver_everywhere(tenant, &message, &mut found.live, &found.nodes, Search::default());
         }
         is_heard
     }

@@ -5,6 +5,7 @@
 
 mod directory;
 mod group;
+mod member_rights;
 mod registry;
 mod subscribers;
 mod table;

@@ -14,7 +14,8 @@ use crate::delivery::gate::Permit;
 use crate::delivery::latest_connections::PublisherConnection;
 use crate::delivery::live::{SessionRef, Target};
 use crate::delivery::node::Node;
-use crate::delivery::routing::{DeliveryPath, Postponed, Receivers};
+use crate::delivery::receipt::Receipt;
+use crate::delivery::routing::{DeliveryPath, Postponed, Receivers, Search};
 use crate::records::counters;
 use crate::tenants::Tenant;
 use base_types::{Chain, ClientId, ConnectionOrder, Message, NodeId, QoS, TenantId};
@@ -88,9 +89,8 @@ pub(crate) struct Dispatched {
     pub(crate) stored: usize,
     /// Whether the queue of a persistent session gets the message.
     pub(crate) has_queues: bool,
-    /// Whether the message has receivers besides the queues of persistent sessions: connected clients, or future
-    /// subscribers if it is retained. The publisher then gets no error if all these queues refuse the message.
-    pub(crate) has_other_receivers: bool,
+    /// Whether the message is for future subscribers too. The publisher then gets no error if all queues refuse it.
+    pub(crate) is_for_retaining: bool,
     pub(crate) commits: Commits,
 }
 
@@ -112,8 +112,14 @@ pub(crate) trait Courier {
     /// Carries a message to clients of this node. If `at_once` is true, the message must not be collected.
     fn to_clients(&mut self, message: &Arc<Message>, targets: &mut Vec<Target>, at_once: bool);
 
-    /// Carries a message to clients of other nodes.
-    fn to_nodes(&mut self, tenant: &TenantId, message: &Message, nodes: &mut Vec<(NodeId, BatchTarget)>);
+    /// Carries a message to clients of other nodes. The receipt follows it to members of shared subscriptions.
+    fn to_nodes(
+        &mut self,
+        tenant: &TenantId,
+        message: &Message,
+        nodes: &mut Vec<(NodeId, BatchTarget)>,
+        receipt: Option<&Receipt>,
+    );
 
     /// Returns the chain of the messages that the publisher repeats in their order if one of them can't be queued.
     fn chain(&mut self) -> Option<Chain> {
@@ -131,9 +137,15 @@ impl Courier for AtOnce<'_> {
         self.0.deliver_from_outside(message, targets);
     }
 
-    fn to_nodes(&mut self, tenant: &TenantId, message: &Message, nodes: &mut Vec<(NodeId, BatchTarget)>) {
+    fn to_nodes(
+        &mut self,
+        tenant: &TenantId,
+        message: &Message,
+        nodes: &mut Vec<(NodeId, BatchTarget)>,
+        receipt: Option<&Receipt>,
+    ) {
         for (node, target) in nodes.drain(..) {
-            self.0.send_to_node(node, tenant, &target, message, &[]);
+            self.0.send_to_node(node, tenant, &target, message, Search { tried: &[], receipt });
         }
     }
 }
@@ -199,7 +211,7 @@ impl Node {
             self.trace_receivers(tenant, message, receivers, count);
         }
         // A retained message has an ordered path, unless the disk was full when the path was chosen.
-        let needs_disk = message.retain || !receivers.inboxes.is_empty() && self.disk.refuses();
+        let needs_disk = message.retain || receivers.may_be_queued() && self.disk.refuses();
         if needs_disk && !path.ordered && !matches!(reach, Reach::Rest(_)) {
             if message.qos > QoS::AtMostOnce {
                 receivers.postponed = Postponed::default();
@@ -219,9 +231,11 @@ impl Node {
         let has_queues = receivers.inboxes.first().is_some_and(|first| StreamId::split(first.incarnation).is_none());
 
         // Deliver the message to connected clients, and queue it for persistent sessions.
+        let is_last_attempt = matches!(reach, Reach::Rest(_)) && message.qos == QoS::ExactlyOnce;
+        let (receipt, second_choices) = receivers.awaited_groups().map(|it| Receipt::new(it, is_last_attempt)).unzip();
         if !matches!(reach, Reach::Queues) {
             courier.to_clients(message, &mut receivers.live, path.ordered);
-            courier.to_nodes(tenant, message, &mut receivers.nodes);
+            courier.to_nodes(tenant, message, &mut receivers.nodes, receipt.as_ref());
         }
         let mut origin = publication.origin;
         match &mut origin {
@@ -243,10 +257,13 @@ impl Node {
             let (tenant, message) = (tenant.clone(), Arc::clone(message));
             commits.push(Commit::Queued(self.queue(Insert { tenant, message, receivers, origin, chain })));
         }
+        if let Some(second_choices) = second_choices {
+            commits.push(Commit::Queued(second_choices));
+        }
         if let Some(retained) = retained {
             commits.push(Commit::Retained(retained));
         }
-        Ok(Dispatched { receivers: count, stored, has_queues, has_other_receivers, commits })
+        Ok(Dispatched { receivers: count, stored, has_queues, is_for_retaining: message.retain, commits })
     }
 
     /// Extends the commit of a retained message: afterwards, queues it for the persistent sessions that have subscribed

@@ -1,11 +1,12 @@
 //! Finds the messages for which a tenant has no room, and reports what its quotas refuse.
 
 use super::node::Node;
-use super::routing::{DeliveryPath, Receivers};
+use super::routing::{DeliveryPath, Receivers, has_queue};
 use crate::records::events::EventClient;
 use crate::tenants::Tenant;
 use crate::tenants::quotas::Shortage;
-use base_types::{ClientId, Message, QoS};
+use base_types::{ClientId, Message, QoS, SharedMode};
+use dist_worker::api::{GroupMatch, InboxMatch};
 use management::model::EventKind;
 use management::words::count;
 use std::fmt;
@@ -28,7 +29,13 @@ impl Node {
         let (mut found, live) = (Receivers::default(), self.live_read());
         self.receivers(&tenant.id, message, None, DeliveryPath::default(), &live, &mut found);
         drop(live);
-        !found.inboxes.is_empty() && !tenant.grant_deletion(&self.retain, message)
+        // The turn passes to another member before the message is published, so each of them counts.
+        let may_queue = |group: &GroupMatch| {
+            let is_connected = |member: &InboxMatch| self.is_connected(&tenant.id, &member.client);
+            let takes_turns = group.filter.mode == SharedMode::Any && has_queue(group);
+            takes_turns && (group.nodes.iter().any(|run| *run != self.run) || group.inboxes.iter().any(is_connected))
+        };
+        (found.may_be_queued() || found.groups().iter().any(may_queue)) && !tenant.grant_deletion(&self.retain, message)
     }
 
     /// Counts a refusal. Writes a log line and an event about it, unless the tenant had one for this reason lately.

@@ -5,12 +5,13 @@
 //! counts the lost ones. While too many bytes are unconfirmed, publishers wait ([`OtherNodes::is_congested`]).
 //!
 //! A batch with a message for a shared subscription is an exception: the receiving node answers each of these batches.
-//! If it has no member of the subscription, the sending node tries another node.
+//! If no member there takes the message, the sending node chooses another one.
 //!
 //! Each batch wakes several threads, so a shard sends at most one per millisecond to each node, unless it is full.
 //! After a suspension of more than a second, a node drops and counts what it has not sent, because the publishers may
 //! have moved on.
 
+mod offer;
 mod receive;
 mod recount;
 #[cfg(test)]
@@ -21,24 +22,23 @@ mod unconfirmed;
 
 pub(crate) use retaining::Unstored;
 
-use super::batch::{BatchMessage, BatchReader, BatchTarget, NodeBatch};
+use super::batch::{BatchTarget, NodeBatch};
 use super::latest_connections::{LatestConnections, PublisherConnection};
 use super::ordered::OrderKey;
 use crate::delivery::node::Node;
-use crate::delivery::routing::Denials;
+use crate::delivery::routing::Search;
 use crate::records::counters;
 use arc_swap::ArcSwap;
 use base_rpc::{Lane, Mesh, Service};
 use base_task::critical;
-use base_types::wire::Reader;
 use base_types::{ClientKey, Incarnation, Message, NodeId, NodeRun, TenantId, WallMs};
 use bytes::Bytes;
+use offer::Offer;
 use parking_lot::Mutex;
 use receive::Receiver;
 use recount::Responder;
 use retaining::{LagResponder, Retaining};
 use retries::Retries;
-use smallvec::SmallVec;
 use std::collections::HashMap;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock, Weak};
@@ -52,8 +52,6 @@ const DEADLINE: Duration = Duration::from_secs(5);
 const UNCONFIRMED_HIGH: usize = 16 << 20;
 /// Size in bytes at which a shard sends a batch at once.
 pub(crate) const NODE_BATCH_BYTES: usize = 1 << 20;
-/// Number of nodes to which a message for a shared subscription is sent before a missing answer drops it.
-const TRIES: usize = 4;
 
 /// Other nodes of the cluster, with which this node exchanges messages for clients.
 pub struct OtherNodes {
@@ -184,14 +182,16 @@ impl OtherNodes {
         drop(self.mesh.call(node, Lane::Data, Service::LIVE, Bytes::new(), DEADLINE).await);
     }
 
-    /// Sends a batch to another node, and empties the batch. Needs a tokio runtime in the thread of the caller.
-    pub(crate) fn send(&self, node: &Arc<Node>, to: NodeId, batch: &mut NodeBatch) {
+    /// Sends a batch to another node, and empties the batch. The nodes in `tried` had no member for its messages. Needs
+    /// a tokio runtime in the thread of the caller.
+    pub(crate) fn send(&self, node: &Arc<Node>, to: NodeId, batch: &mut NodeBatch, tried: &[NodeId]) {
         let (needs_answer, topics) = (batch.needs_answer(), batch.take_topics());
+        let receipts = std::mem::take(&mut batch.receipts);
         let (body, count) = batch.take(node.access_changes());
         let (bytes, peer) = (body.len(), self.alive.load().get(&to).cloned());
         let (bytes, count) = if needs_answer {
             // The answer confirms these bytes and messages.
-            self.call(node, to, body, count, SmallVec::new());
+            self.call(node, Offer { to, body, receipts, tried: tried.into() }, count);
             (0, 0)
         } else if peer.is_none() {
             return node.metrics.node().dropped.add(counters::NODE_AWAY, u64::from(count));
@@ -208,86 +208,43 @@ impl OtherNodes {
         }
     }
 
-    /// Sends an encoded batch with a message for a shared subscription, and waits for the answer in a task. The nodes
-    /// in `tried` had no member of this subscription.
-    fn call(&self, node: &Arc<Node>, to: NodeId, body: Bytes, count: u32, tried: SmallVec<[NodeId; TRIES]>) {
+    /// Sends a batch with a message for a shared subscription, and waits for the answer in a task.
+    fn call(&self, node: &Arc<Node>, offer: Offer, count: u32) {
+        let (node, to, bytes) = (Arc::clone(node), offer.to, offer.body.len());
         let Some(peer) = self.alive.load().get(&to).cloned() else {
-            let node = Arc::clone(node);
-            critical("shared delivery").spawn(async move { redirect(&node, to, &body, None, tried) });
+            critical("shared delivery").spawn(async move { offer.redirect(&node, None) });
             return;
         };
-        let bytes = body.len();
         peer.unconfirmed.bytes.fetch_add(bytes, Ordering::Relaxed);
-        let call = self.mesh.call(to, Lane::Data, Service::LIVE, body.clone(), DEADLINE);
-        let node = Arc::clone(node);
+        let call = self.mesh.call(to, Lane::Data, Service::LIVE, offer.body.clone(), DEADLINE);
         critical("shared delivery").spawn(async move {
             let answer = call.await;
             peer.unconfirmed.bytes.fetch_sub(bytes, Ordering::Relaxed);
             match answer {
                 Ok(missed) if missed.is_empty() => {}
-                Ok(missed) => redirect(&node, to, &body, Some(missed), tried),
+                Ok(missed) => offer.redirect(&node, Some(missed)),
                 Err(error) => {
                     debug!(%to, %error, count, "node {to} did not confirm {count} messages for its clients");
-                    redirect(&node, to, &body, None, tried);
+                    offer.redirect(&node, None);
                 }
             }
         });
     }
 }
 
-/// Handles messages that node `to` did not deliver: the whole batch `body`, or only its messages at the positions in
-/// `missed`. Sends messages for a shared subscription to another member. Counts the other messages as lost.
-fn redirect(node: &Arc<Node>, to: NodeId, body: &Bytes, missed: Option<Bytes>, mut tried: SmallVec<[NodeId; TRIES]>) {
-    let missed = missed.map(|missed| {
-        let mut r = Reader::new(missed);
-        std::iter::from_fn(|| r.varint().ok()).collect::<Vec<_>>()
-    });
-    tried.push(to);
-    let Ok(batch) = BatchReader::new(body.clone()) else { return };
-    let mut lost = 0;
-    for (at, record) in (0_u64..).zip(batch) {
-        let Ok(BatchMessage { tenant, generation, target, message, .. }) = record else { break };
-        if missed.as_ref().is_some_and(|missed| !missed.contains(&at)) {
-            continue;
-        }
-        match target {
-            // A node that has answered did not deliver the message, so the next attempt can't duplicate it.
-            BatchTarget::Group(shared) if missed.is_some() || tried.len() < TRIES => {
-                let message = Arc::new(message);
-                if node.deliver_to_group(&tenant, generation, &shared, &message, &tried) {
-                    continue;
-                }
-                if missed.is_some() && !Denials::of(&message).is_empty() {
-                    node.metrics.node().dropped.inc(counters::NOT_AUTHORIZED);
-                } else {
-                    lost += 1;
-                }
-            }
-            _ => lost += 1,
-        }
-    }
-    if lost > 0 {
-        node.metrics.node().dropped.add(counters::NODE_AWAY, lost);
-    }
-}
-
 impl Node {
-    /// Sends one message to another node at once, and not with the next batch of a shard. The nodes in `tried` had no
-    /// receiver for this message.
+    /// Sends one message to another node at once, and not with the next batch of a shard.
     pub(crate) fn send_to_node(
         self: &Arc<Self>,
         to: NodeId,
         tenant: &TenantId,
         target: &BatchTarget,
         message: &Message,
-        tried: &[NodeId],
+        search: Search<'_>,
     ) {
         let mut batch = NodeBatch::default();
-        batch.push(tenant, self.tenants.generation(tenant), target, message, None);
-        if tried.is_empty() {
-            return self.other_nodes.send(self, to, &mut batch);
-        }
-        let (body, count) = batch.take(self.access_changes());
-        self.other_nodes.call(self, to, body, count, SmallVec::from_slice(tried));
+        let at = batch.push(tenant, self.tenants.generation(tenant), target, message, None);
+        batch.attach(at, target, search.receipt);
+        self.other_nodes.send(self, to, &mut batch, search.tried);
     }
 }

@@ -6,13 +6,15 @@ mod denials;
 mod groups;
 mod handover;
 mod redistribute;
+mod second_choice;
 mod send;
 mod shares;
 
 pub(crate) use denials::{Denials, publisher_of};
-pub(crate) use groups::Picked;
+pub(crate) use groups::{Picked, has_queue};
 pub(crate) use handover::Passing;
 pub(crate) use redistribute::{Filters, Member};
+pub(crate) use second_choice::Search;
 pub(crate) use shares::Shares;
 
 use crate::delivery::batch::BatchTarget;
@@ -21,7 +23,7 @@ use crate::delivery::node::Node;
 use crate::records::counters;
 use base_types::RetainHandling;
 use base_types::{ClientId, ClientKey, Message, NodeId, QoS, TenantId, TopicName};
-use dist_worker::api::{InboxMatch, Matches};
+use dist_worker::api::{GroupMatch, InboxMatch, Matches};
 use inbox_api::{ChosenMembers, Groups, InboxReceiver};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -51,6 +53,8 @@ pub(crate) struct Postponed {
     nodes: Vec<(NodeId, BatchTarget)>,
     /// Connected persistent sessions that have subscribed with QoS 0.
     found: Vec<InboxReceiver>,
+    /// See [`Receivers::has_backup`].
+    pub(crate) has_backup: bool,
 }
 
 impl Postponed {
@@ -70,7 +74,8 @@ impl Postponed {
     }
 
     pub(crate) fn into_receivers(self) -> Receivers {
-        Receivers { live: self.live, nodes: self.nodes, inboxes: self.found, ..Receivers::default() }
+        let Self { live, nodes, found, has_backup } = self;
+        Receivers { live, nodes, inboxes: found, has_backup, ..Receivers::default() }
     }
 }
 
@@ -92,6 +97,9 @@ pub(crate) struct Receivers {
     /// Members that shared subscriptions have chosen for a QoS 2 message or a will, if one of these has persistent
     /// members.
     pub(crate) members: Option<ChosenMembers>,
+    /// Whether a shared subscription has chosen a member without a queue on another node, and may queue the message for
+    /// a persistent member if that one doesn't take it.
+    has_backup: bool,
     is_will: bool,
     /// Receivers that [`Node::postpone`] has set aside.
     pub(crate) postponed: Postponed,
@@ -127,6 +135,7 @@ impl Receivers {
         self.nodes.clear();
         self.ordered = 0;
         self.members = None;
+        self.has_backup = false;
         self.matches.clear();
     }
 
@@ -160,8 +169,23 @@ impl Receivers {
 
     /// Returns the numbers of connected clients and of other nodes, including postponed ones.
     pub(crate) fn connected(&self) -> (usize, usize) {
-        let Postponed { live, nodes, found } = &self.postponed;
+        let Postponed { live, nodes, found, .. } = &self.postponed;
         (self.live.len() + live.len() + found.len(), self.nodes.len() + nodes.len())
+    }
+
+    /// Returns whether a queue or a stream gets the message, at once or in place of a member on another node.
+    pub(crate) fn may_be_queued(&self) -> bool {
+        !self.inboxes.is_empty() || self.has_backup
+    }
+
+    /// Returns the number of shared subscriptions for whose members on other nodes the acknowledgement must wait.
+    pub(crate) fn awaited_groups(&self) -> Option<usize> {
+        self.has_backup.then(|| self.nodes.iter().map(|(_, target)| target.groups()).sum()).filter(|groups| *groups > 0)
+    }
+
+    /// Returns the shared subscriptions that match the message.
+    pub(crate) fn groups(&self) -> &[GroupMatch] {
+        &self.matches.groups
     }
 
     /// Returns the number of receivers that the publisher's node knows. Each other node counts as one.
@@ -296,6 +320,10 @@ impl Node {
             if (message.qos == QoS::ExactlyOnce || may_fail_over) && !group.inboxes.is_empty() {
                 record_choice(into.members.get_or_insert_default(), picked.as_ref(), &into.inboxes[..subscribers]);
             }
+            into.has_backup |= !into.is_will
+                && message.qos > QoS::AtMostOnce
+                && picked.as_ref().is_some_and(|picked| self.needs_answer(tenant, picked))
+                && has_queue(group);
             match picked {
                 Some(Picked::Live(target)) => into.live.push(target),
                 Some(Picked::Node(node)) => into.nodes.push((node, BatchTarget::Group((*group.filter).clone()))),
@@ -321,6 +349,7 @@ impl Node {
             live: std::mem::take(&mut into.live),
             nodes: std::mem::take(&mut into.nodes),
             found: into.inboxes.extract_if(.., waits).collect(),
+            has_backup: into.has_backup,
         };
         into.postponed.count()
     }

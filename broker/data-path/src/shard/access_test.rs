@@ -90,7 +90,7 @@ async fn a_node_with_stale_routes_reaches_a_session_only_through_its_current_sub
                 expires_at: None,
                 publisher: None,
             };
-            stale.send_to_node(cluster.members[1].node.run.node, &tenant, &target, &message, &[]);
+            stale.send_to_node(cluster.members[1].node.run.node, &tenant, &target, &message, Default::default());
         }
         assert_eq!([device.payload().await, device.payload().await], ["open/1", "jobs/1"]);
     }
@@ -385,20 +385,20 @@ impl Provider for Named {
 }
 
 /// Username and password of a client.
-type Login = (Option<&'static str>, Option<&'static str>);
+pub(super) type Login = (Option<&'static str>, Option<&'static str>);
 
 const ANONYMOUS: Login = (None, None);
 const ANN: Login = (Some("ann"), None);
-const BOSS: Login = (Some("boss"), None);
+pub(super) const BOSS: Login = (Some("boss"), None);
 const ANN_WITH_TOKEN: Login = (Some("ann"), Some("rules: [{allow: all, topics: '#'}]"));
-const DENIED_A_JOB: Login =
+pub(super) const DENIED_A_JOB: Login =
     (Some("ann"), Some("rules: [{deny: subscribe, topics: jobs/x}, {allow: all, topics: '#'}]"));
 
-fn login((user, password): Login, connect: Connect) -> Connect {
+pub(super) fn login((user, password): Login, connect: Connect) -> Connect {
     Connect { username: user.map(Into::into), password: password.map(Into::into), ..connect }
 }
 
-async fn start_with_tokens(size: u64, division: Division) -> Cluster {
+pub(super) async fn start_with_tokens(size: u64, division: Division) -> Cluster {
     let config = AccessConfig { anonymous: Anonymous::Always, ..AccessConfig::default() };
     let access = Access::open(config).unwrap().with_providers([Arc::new(Tokens) as _, Arc::new(Named) as _]);
     let cluster = Cluster::start_divided(size, RetainConfig::default(), access, division).await;
@@ -535,20 +535,6 @@ async fn a_denied_job_with_qos_0_reaches_the_authorized_member_of_each_group() {
 }
 
 #[tokio::test]
-async fn a_denied_job_with_qos_0_is_not_queued_for_a_tenant_without_room() {
-    let cluster = start_with_tokens(1, Division::Whole).await;
-    join_and_leave(&cluster, BOSS, "allowed", "$share/group/jobs/#", QoS::AtLeastOnce).await;
-    let mut denied = cluster.connect(0, login(DENIED_A_JOB, persistent(Version::V5, "denied"))).await;
-    denied.subscribe("$share/group/jobs/#", QoS::AtMostOnce).await;
-    let mut publisher = cluster.connect(0, login(BOSS, clean(Version::V5, "publisher"))).await;
-    let node = &cluster.members[0].node;
-    node.tenants.default.set_exceeds_disk_share(true);
-    publisher.publish(publish("jobs/x", "job", QoS::AtLeastOnce, 1)).await;
-    until("the job is dropped", || node.metrics.node().dropped.get(counters::TENANT_QUOTA) == 1).await;
-    assert_eq!(node.inbox.stats().queued_messages, 0);
-}
-
-#[tokio::test]
 async fn a_denied_job_waits_for_an_authorized_member_that_is_banned() {
     let cluster = start_with_tokens(1, Division::Whole).await;
     let allowed = || login(ANN_WITH_TOKEN, persistent(Version::V5, "a"));
@@ -594,7 +580,7 @@ async fn a_denied_job_reaches_a_member_that_connects_while_the_job_waits_at_anot
 }
 
 /// Connects a persistent member of a shared subscription, and disconnects it again.
-async fn join_and_leave(cluster: &Cluster, who: Login, id: &'static str, filter: &'static str, qos: QoS) {
+pub(super) async fn join_and_leave(cluster: &Cluster, who: Login, id: &'static str, filter: &'static str, qos: QoS) {
     cluster.connect(0, login(who, persistent(Version::V5, id))).await.subscribe(filter, qos).await;
     until_offline(cluster, id).await;
 }

@@ -88,7 +88,7 @@ impl Shard {
                 return;
             };
             let client = || conn.borrow().session.client_id().cloned();
-            let mut outcome = Outcome::new(dispatched.receivers, dispatched.has_other_receivers);
+            let mut outcome = Outcome::new(dispatched.receivers, dispatched.is_for_retaining);
             {
                 let mut committed = pin!(outcome.wait_for(dispatched.commits, client));
                 if deferred.is_some() || committed.as_mut().now_or_never().is_none() {
@@ -97,7 +97,8 @@ impl Shard {
                 }
             }
             if let Some(deferred) = deferred {
-                let stored_id = deferred.retained_id();
+                // If the store itself has refused the message, it has freed the packet id.
+                let stored_id = deferred.stored_id().filter(|_| outcome.is_accepted());
                 let rest = match outcome.known {
                     known if !outcome.is_accepted() => {
                         self.count_dropped(counters::UNAVAILABLE, deferred.missed_by(known));

@@ -632,6 +632,7 @@ impl Shard {
                     let filters = attached.subscriptions.iter().map(|(filter, _)| filter.to_text().into_boxed_str());
                     conn.subscriptions.filters = filters.collect();
                     attached.subscriptions.iter().for_each(|(filter, options)| conn.remember_options(filter, *options));
+                    self.record_member(conn, attached.subscriptions.iter().map(|(filter, _)| filter));
                     self.resume_retained(conn, &mut attached);
                     for (filter, options) in attached.subscriptions.iter().filter(|it| it.0.stream().is_some()) {
                         self.resume_stream(conn, SubscribeEntry { filter: filter.clone(), options: *options });

@@ -6,7 +6,7 @@ use super::outbox::SHARE_FROM;
 use super::{Moment, Shard};
 use crate::delivery::live::Target;
 use crate::delivery::mailbox::{Authorize, ShardCommand};
-use crate::delivery::routing::Filters;
+use crate::delivery::routing::{Filters, Search};
 use crate::machine::output::OutputShare;
 use crate::records::counters;
 use base_types::{Message, PacketId, QoS, TopicName, WallMs, filter_matches};
@@ -131,7 +131,7 @@ impl Shard {
         {
             let generation =
                 conn.map_or_else(|| self.node.tenants.generation(tenant), |conn| conn.borrow().identity.generation());
-            if !self.node.deliver_to_group(tenant, generation, group, message, &[]) {
+            if !self.node.deliver_to_group(tenant, generation, group, message, Search::default()) {
                 self.count_dropped(counters::SESSION_ENDED, 1);
             }
         } else if let Some(conn) = conn {
@@ -208,7 +208,7 @@ impl Shard {
     }
 
     /// Gives a message that a client may not receive to other members of the shared subscriptions that have chosen it.
-    /// The client may have lost its access since, or have rules that only its connection knows.
+    /// The client has lost its access since.
     fn pass_on_denied_delivery(&self, conn: &Conn, message: &Arc<Message>, target: &Target) {
         let generation = conn.identity.generation();
         // While a node runs release 0.3.0, batches don't name the shared subscriptions.
@@ -217,10 +217,11 @@ impl Shard {
         let chosen_by = target.chosen_by.as_deref().or(guessed.as_ref().and_then(Option::as_ref));
         let lost = match (target.group.as_deref(), chosen_by.zip(conn.inbox())) {
             (Some((tenant, group)), _) => {
-                usize::from(!self.node.deliver_to_group(tenant, generation, group, message, &[]))
+                usize::from(!self.node.deliver_to_group(tenant, generation, group, message, Search::default()))
             }
             (None, Some((groups, (id, version)))) => {
-                let is_taken = |group| self.node.deliver_denied((&id, version.incarnation), generation, group, message);
+                let member = (&id, Some(version.incarnation));
+                let is_taken = |group| self.node.deliver_denied(member, generation, group, message, Search::default());
                 groups.ids().iter().filter(|group| !is_taken(**group)).count()
             }
             (None, None) => 1,

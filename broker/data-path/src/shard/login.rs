@@ -354,6 +354,7 @@ impl Shard {
                 if let Ok(SubscriptionFilter::Shared(shared)) = SubscriptionFilter::parse(&ByteString::from(&**filter))
                 {
                     self.node.live_write().renew(&shared, conn.me, principal);
+                    self.node.registry.set_member(conn.me, principal);
                 }
             }
         } else {

@@ -4,6 +4,7 @@ use super::Shard;
 use crate::delivery::batch::{BatchTarget, NodeBatch};
 use crate::delivery::latest_connections::PublisherConnection;
 use crate::delivery::mailbox::ShardCommand;
+use crate::delivery::receipt::Receipt;
 use crate::delivery::remote::NODE_BATCH_BYTES;
 use crate::records::counters;
 use base_types::{Message, NodeId, TenantId};
@@ -60,6 +61,7 @@ impl Shard {
         message: &Message,
         source: PublisherConnection,
         nodes: &mut Vec<(NodeId, BatchTarget)>,
+        receipt: Option<&Receipt>,
     ) {
         for (node, target) in nodes.drain(..) {
             if self.outgoing.oldest.get().is_none() {
@@ -71,7 +73,8 @@ impl Shard {
                 batches.len() - 1
             });
             let batch = &mut batches[index].1;
-            batch.push(tenant, generation, &target, message, Some(source));
+            let at = batch.push(tenant, generation, &target, message, Some(source));
+            batch.attach(at, &target, receipt);
             if batch.len() >= NODE_BATCH_BYTES {
                 drop(batches);
                 self.send_batches();
@@ -128,7 +131,7 @@ impl Shard {
             if is_late {
                 self.count_dropped(counters::NODE_AWAY, batch.take(0).1.into());
             } else {
-                self.node.other_nodes.send(&self.node, *node, batch);
+                self.node.other_nodes.send(&self.node, *node, batch, &[]);
             }
         }
     }
@@ -155,7 +158,7 @@ mod tests {
             publisher: None,
         };
         let mut to = vec![(cluster.members[1].node.run.node, BatchTarget::Subscribers)];
-        shard.pack(&TenantId::default(), 0, &message, source, &mut to);
+        shard.pack(&TenantId::default(), 0, &message, source, &mut to, None);
     }
 
     #[tokio::test]

@@ -33,12 +33,14 @@ pub(super) struct Outcome {
     /// Whether the store of the retained messages has committed the message.
     pub(super) is_retained: bool,
     receivers: u64,
-    has_other_receivers: bool,
+    /// Number of receivers whose full queue has refused the message.
+    refused: u64,
+    is_for_retaining: bool,
 }
 
 impl Outcome {
     /// Returns the outcome before any commit. The arguments are those in [`crate::delivery::publish::Dispatched`].
-    pub(super) fn new(receivers: usize, has_other_receivers: bool) -> Self {
+    pub(super) fn new(receivers: usize, is_for_retaining: bool) -> Self {
         let receivers = receivers as u64;
         Self {
             for_publisher: PublishOutcome::Accepted { receivers },
@@ -47,7 +49,8 @@ impl Outcome {
             is_counted: false,
             is_retained: false,
             receivers,
-            has_other_receivers,
+            refused: 0,
+            is_for_retaining,
         }
     }
 
@@ -78,17 +81,16 @@ impl Outcome {
                 return;
             }
         };
-        let mut refused = 0;
         for outcome in outcomes {
             match outcome {
                 InsertOutcome::Stored | InsertOutcome::Dropped(DropCause::QueueFullOldest) => self.inboxes += 1,
-                InsertOutcome::Dropped(DropCause::QueueFullRejected) => refused += 1,
+                InsertOutcome::Dropped(DropCause::QueueFullRejected) => self.refused += 1,
                 InsertOutcome::Dropped(_) | InsertOutcome::NoInbox => {}
                 InsertOutcome::Repeated => self.known = Known::Repeated,
             }
         }
         // The publisher gets an error only if no receiver has the message.
-        if refused > 0 && refused == self.receivers && !self.has_other_receivers {
+        if self.refused >= self.receivers.max(1) && self.inboxes == 0 && !self.is_for_retaining {
             (self.for_publisher, self.is_counted) = (PublishOutcome::Refused(ReasonCode::QuotaExceeded), true);
         }
     }

@@ -13,6 +13,7 @@ use crate::delivery::gate::{NotAdmitted, Pass, Permit};
 use crate::delivery::latest_connections::PublisherConnection;
 use crate::delivery::live::{SessionRef, Target};
 use crate::delivery::publish::{Courier, Publication, Reach, Refused};
+use crate::delivery::receipt::Receipt;
 use crate::delivery::routing::{DeliveryPath, Receivers};
 use crate::delivery::streams::StreamRefusal;
 use crate::records::counters;
@@ -396,7 +397,13 @@ impl Courier for ShardCourier<'_> {
     }
 
     #[inline]
-    fn to_nodes(&mut self, tenant: &TenantId, message: &Message, nodes: &mut Vec<(NodeId, BatchTarget)>) {
+    fn to_nodes(
+        &mut self,
+        tenant: &TenantId,
+        message: &Message,
+        nodes: &mut Vec<(NodeId, BatchTarget)>,
+        receipt: Option<&Receipt>,
+    ) {
         if nodes.is_empty() {
             return;
         }
@@ -404,7 +411,7 @@ impl Courier for ShardCourier<'_> {
             share.handed_over.borrow_mut().count_for_nodes(nodes, message.payload.len());
         }
         let generation = self.conn.borrow().identity.generation();
-        self.shard.pack(tenant, generation, message, self.source, nodes);
+        self.shard.pack(tenant, generation, message, self.source, nodes, receipt);
     }
 
     fn chain(&mut self) -> Option<Chain> {

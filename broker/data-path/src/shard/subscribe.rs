@@ -134,6 +134,9 @@ impl Shard {
             conn.remember_options(&entry.filter, entry.options);
             conn.subscriptions.order.join(&entry.filter);
         }
+        if conn.session.has_inbox() {
+            self.record_member(conn, granted.iter().map(|(_, entry)| &entry.filter));
+        }
         let mut request = Request { me: conn.me, op, turn, granted, outcomes, why };
         if conn.session.has_inbox()
             && let Some(inbox) = conn.inbox()
@@ -255,6 +258,15 @@ impl Shard {
             self.node.events.denied.add(&client, counters::SUBSCRIBE, denied, &filter);
         }
         (granted, outcomes, why)
+    }
+
+    /// Lets routing check the rules of a persistent session's connection, if one of these filters is shared.
+    pub(super) fn record_member<'a>(&self, conn: &Conn, mut filters: impl Iterator<Item = &'a SubscriptionFilter>) {
+        if let Some(principal) = &conn.identity.principal
+            && filters.any(|filter| matches!(filter, SubscriptionFilter::Shared(_)))
+        {
+            self.node.registry.set_member(conn.me, principal);
+        }
     }
 
     /// Adds the topic filters of a SUBSCRIBE for a persistent session to [`Subscriptions::filters`]. Refuses filters

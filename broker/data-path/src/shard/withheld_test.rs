@@ -104,7 +104,7 @@ async fn flood(node: &Node, count: usize) {
 async fn forward(cluster: &Cluster, payload: &'static str) {
     let (from, to) = (&cluster.members[0].node, &cluster.members[1].node);
     let message = message(Bytes::from_static(payload.as_bytes()));
-    from.send_to_node(to.run.node, &TenantId::default(), &BatchTarget::Subscribers, &message, &[]);
+    from.send_to_node(to.run.node, &TenantId::default(), &BatchTarget::Subscribers, &message, Default::default());
     from.other_nodes.has_delivered(to.run.node).await;
     to.shards_have_delivered().await;
 }

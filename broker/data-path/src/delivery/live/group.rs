@@ -1,11 +1,11 @@
 //! Members of a shared subscription that are connected to this node and have no persistent session.
 
+use super::member_rights::MemberRights;
 use super::table::Subscriber;
 use super::{SessionRef, Target};
 use crate::delivery::routing::publisher_of;
 use base_types::{Message, QoS, SharedFilter, SharedMode, TenantId};
-use mqtt_auth::{Access, Permissions, Principal};
-use parking_lot::Mutex;
+use mqtt_auth::{Access, Principal};
 use std::hash::BuildHasher;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -21,28 +21,17 @@ pub(super) struct Group {
 #[derive(Debug)]
 pub(super) struct Member {
     pub(super) subscriber: Subscriber,
-    principal: Principal,
-    /// Permissions of the client. They are kept until the access rules change.
-    permissions: Mutex<Permissions>,
+    rights: MemberRights,
 }
 
 impl Member {
     pub(super) fn new(subscriber: Subscriber, principal: &Principal) -> Self {
-        // The access rules never have the generation 0, so the first message compiles the permissions.
-        Self { subscriber, principal: principal.clone(), permissions: Mutex::new(Permissions::nothing(0)) }
+        Self { subscriber, rights: MemberRights::new(principal) }
     }
 
     /// Replaces what is known about the login of the client.
     pub(super) fn renew(&mut self, principal: &Principal) {
-        (self.principal, self.permissions) = (principal.clone(), Mutex::new(Permissions::nothing(0)));
-    }
-
-    fn may_receive(&self, message: &Message, access: &Access) -> bool {
-        let mut permissions = self.permissions.lock();
-        if permissions.generation() != access.generation() {
-            *permissions = access.permissions(&self.principal);
-        }
-        permissions.may_connect() && permissions.may_receive(&message.topic)
+        self.rights = MemberRights::new(principal);
     }
 }
 
@@ -67,7 +56,7 @@ impl Group {
         access: &Access,
         hasher: &impl BuildHasher,
     ) -> Option<Target> {
-        let may_receive = |member: &&Member| member.may_receive(message, access);
+        let may_receive = |member: &&Member| member.rights.may_receive(message, access);
         let member = match mode {
             SharedMode::Any => {
                 let at = self.next.fetch_add(1, Ordering::Relaxed) % self.members.len().max(1);

@@ -2,13 +2,16 @@
 //! `docs/promises.md`).
 
 use super::SessionRef;
+use super::member_rights::MemberRights;
 use crate::delivery::connections::{ClientConnection as SentClaim, ConnectionNumber};
-use base_types::ClientKey;
+use base_types::{ClientKey, Message};
 use bytestring::ByteString;
 use foldhash::fast::RandomState;
 use inbox_api::Adopts;
+use mqtt_auth::{Access, Principal};
 use parking_lot::RwLock;
 use std::collections::HashMap;
+use std::sync::Arc;
 
 /// Connections of the clients on this node, at most one for each client id.
 #[derive(Debug, Default)]
@@ -28,6 +31,8 @@ struct Claim {
     spares_anonymous: bool,
     /// Whether the connection still takes messages. If not, it only waits until its session counts as disconnected.
     is_open: bool,
+    /// Set once a persistent session has a shared subscription.
+    rights: Option<Arc<MemberRights>>,
 }
 
 /// Error: a client of another user is connected with this client id.
@@ -59,8 +64,22 @@ impl Registry {
         if sessions.get(&id).is_some_and(|claim| !adopts.allows(&user, &claim.user) && alias != Some(&claim.user)) {
             return Err(OtherUser);
         }
-        let before = sessions.insert(id, Claim { session, user, stamp, spares_anonymous, is_open: true });
+        let before = sessions.insert(id, Claim { session, user, stamp, spares_anonymous, is_open: true, rights: None });
         Ok(before.map(|claim| claim.session).filter(|before| *before != session))
+    }
+
+    /// Records the current login of a persistent session that has a shared subscription.
+    pub(crate) fn set_member(&self, session: SessionRef, principal: &Principal) {
+        let id = ClientKey { tenant: principal.tenant.clone(), client: principal.client.clone() };
+        if let Some(claim) = self.sessions.write().get_mut(&id).filter(|claim| claim.session == session) {
+            claim.rights = Some(Arc::new(MemberRights::new(principal)));
+        }
+    }
+
+    /// Returns whether a member is connected to this node with a login that may not receive a message.
+    pub(crate) fn is_denied(&self, id: &ClientKey, message: &Message, access: &Access) -> bool {
+        let rights = self.sessions.read().get(id).and_then(|claim| claim.rights.clone());
+        rights.is_some_and(|rights| !rights.may_receive(message, access))
     }
 
     /// Records that a connection has ended, although it keeps its client id until [`Self::release`].

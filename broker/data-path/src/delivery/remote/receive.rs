@@ -1,6 +1,7 @@
 //! Receives batches of messages from other nodes, and delivers the messages to the clients of this node.
 
 use super::OtherNodes;
+use super::offer::IS_OFFLINE;
 use crate::delivery::batch::{BatchMessage, BatchReader, BatchTarget};
 use crate::delivery::live::{Matching, Target};
 use crate::delivery::mailbox::{Authorize, ShardCommand, ShardHandle};
@@ -56,7 +57,7 @@ struct Delivered {
     /// Whether the node that sent the batch waits for an answer, because the batch has a message for a shared
     /// subscription.
     wants_answer: bool,
-    /// Positions of the messages whose shared subscription has no connected member on this node.
+    /// Positions of the messages of shared subscriptions that no member on this node takes.
     answer: BytesMut,
 }
 
@@ -82,7 +83,7 @@ impl OtherNodes {
                     }
                 };
                 delivered.messages += 1;
-                let is_shared = matches!(batch_target, BatchTarget::Group(_));
+                let is_shared = batch_target.groups() > 0;
                 delivered.wants_answer |= is_shared;
                 // The clients of this node belong to an earlier or a later tenant with the same name (P13).
                 let present = node.tenants.generation(&tenant);
@@ -94,8 +95,16 @@ impl OtherNodes {
                     }
                     continue;
                 }
-                // The members of a shared subscription get its messages in any order.
-                let is_late = !is_shared
+                if is_shared && let BatchTarget::Client { client, .. } = &batch_target {
+                    let id = ClientKey { tenant: tenant.clone(), client: client.clone() };
+                    let is_offline = !node.registry.is_open(&id);
+                    if is_offline || node.registry.is_denied(&id, &message, &node.access) {
+                        put_varint(&mut delivered.answer, if is_offline { at | IS_OFFLINE } else { at });
+                        continue;
+                    }
+                }
+                // The clean members of a shared subscription get its messages in any order.
+                let is_late = !matches!(batch_target, BatchTarget::Group(_))
                     && message
                         .publisher
                         .as_ref()

@@ -1,8 +1,8 @@
 //! Chooses another member of a shared subscription if the session of the chosen one ends before the message is queued.
 //! This is needed only while a node runs release 0.3.0. Afterwards the session store keeps such a message.
 
-use super::Picked;
 use super::handover::TRIES;
+use super::{Picked, Search};
 use crate::delivery::node::Node;
 use crate::records::counters;
 use base_types::{ClientId, ClientKey, Message, QoS, TenantId};
@@ -74,7 +74,8 @@ impl Node {
             let member = match self.pick_member(tenant, &group, message, &[]) {
                 _ if !self.routes_belong_to(tenant, generation) => return Err(InboxError::Unknown),
                 Some(Picked::Inbox(member)) => member,
-                other => return Ok(self.deliver_to_member(other, tenant, &group, message, &[])),
+                Some(other) => return Ok(self.deliver_to_member(other, tenant, &group, message, Search::default())),
+                None => break,
             };
             let Some(receiver) = self.inbox_receiver(tenant, &group, member, message) else { break };
             let client = receiver.client.clone();

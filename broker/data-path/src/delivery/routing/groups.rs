@@ -1,13 +1,10 @@
 //! Chooses the member of a shared subscription that gets a message. Members are persistent sessions, and clients that
 //! are connected to any node.
 
-use crate::delivery::batch::BatchTarget;
 use crate::delivery::live::{LiveTable, Target};
 use crate::delivery::node::Node;
-use crate::delivery::routing::chosen::insert_for;
-use crate::delivery::routing::denials::{Denials, publisher_of, with_denial};
-use crate::delivery::routing::{DeliveryPath, Receivers, queued_qos, to_receiver};
-use crate::records::counters;
+use crate::delivery::routing::denials::{Denials, publisher_of};
+use crate::delivery::routing::{queued_qos, to_receiver};
 use base_types::{ClientId, ClientKey, Message, NodeId, NodeRun, QoS, SharedFilter, SharedMode, TenantId};
 use dist_worker::api::{GroupMatch, InboxMatch, Matches};
 use inbox_api::{GroupId, Groups, InboxReceiver};
@@ -24,6 +21,11 @@ pub(crate) enum Picked {
     Node(NodeId),
     /// Persistent session.
     Inbox(InboxMatch),
+}
+
+/// Returns whether a shared subscription has a member whose jobs are stored.
+pub(crate) fn has_queue(group: &GroupMatch) -> bool {
+    group.inboxes.iter().any(|member| member.options.qos > QoS::AtMostOnce)
 }
 
 impl Node {
@@ -113,6 +115,26 @@ impl Node {
             && !self.is_session_banned(tenant, &member.client, member.incarnation)
             && !self.is_revoked_member(tenant, member, shared)
             && self.may_receive(tenant, &member.client, member.incarnation, &message.topic)
+            && !self.is_denied_here(tenant, member, message)
+    }
+
+    /// Returns whether a member would get a message without its queue, over a connection to this node that may not
+    /// receive it. No queue would keep the message for the next member.
+    fn is_denied_here(&self, tenant: &TenantId, member: &InboxMatch, message: &Message) -> bool {
+        let id = || ClientKey { tenant: tenant.clone(), client: member.client.clone() };
+        member.options.qos.min(message.qos) == QoS::AtMostOnce && self.registry.is_denied(&id(), message, &self.access)
+    }
+
+    /// Returns whether only another node can tell if the chosen member takes a job, and no queue has it meanwhile.
+    pub(super) fn needs_answer(&self, tenant: &TenantId, picked: &Picked) -> bool {
+        match picked {
+            Picked::Live(_) => false,
+            Picked::Node(_) => true,
+            Picked::Inbox(InboxMatch { client, options, .. }) => {
+                options.qos == QoS::AtMostOnce
+                    && !self.registry.is_open(&ClientKey { tenant: tenant.clone(), client: client.clone() })
+            }
+        }
     }
 
     /// Chooses the member of an ordered shared subscription (`$oshare`) that always gets the messages of a publisher.
@@ -139,7 +161,7 @@ impl Node {
     }
 
     /// Returns whether the session in a route may still exist. The routes of an ended session remain for a moment.
-    fn may_be_member(&self, tenant: &TenantId, member: &InboxMatch) -> bool {
+    pub(super) fn may_be_member(&self, tenant: &TenantId, member: &InboxMatch) -> bool {
         self.inbox.may_live(&ClientKey { tenant: tenant.clone(), client: member.client.clone() }, member.incarnation)
     }
 
@@ -164,9 +186,14 @@ impl Node {
 
     /// Returns the shared subscription with this id among those that match a message, unless it has no members left.
     pub(super) fn find_group(&self, tenant: &TenantId, id: GroupId, message: &Message) -> Option<Arc<SharedFilter>> {
+        self.find_members(tenant, id, message).map(|group| group.filter)
+    }
+
+    /// Like [`Self::find_group`], with the members.
+    pub(super) fn find_members(&self, tenant: &TenantId, id: GroupId, message: &Message) -> Option<GroupMatch> {
         let mut matches = Matches::default();
         self.dist.matches(tenant, &message.topic, &mut matches);
-        matches.groups.iter().find(|group| GroupId::of(&group.filter) == id).map(|group| Arc::clone(&group.filter))
+        matches.groups.into_iter().find(|group| GroupId::of(&group.filter) == id)
     }
 
     /// Chooses another member of a shared subscription for a message that could not be delivered to the member chosen
@@ -206,81 +233,6 @@ impl Node {
         };
         let inboxes = group.inboxes.iter().filter(is_candidate).cloned().collect();
         self.pick(tenant, &GroupMatch { inboxes, ..group.clone() }, message, &self.live_read(), tried)
-    }
-
-    /// Sends a message to another member of a shared subscription, because it could not be delivered to the member
-    /// chosen before. Nodes in `tried` are left out. Returns whether there was a member in the message's `generation`.
-    pub(crate) fn deliver_to_group(
-        self: &Arc<Self>,
-        tenant: &TenantId,
-        generation: u32,
-        shared: &SharedFilter,
-        message: &Arc<Message>,
-        tried: &[NodeId],
-    ) -> bool {
-        let picked = self.pick_member(tenant, shared, message, tried);
-        // Clients and other nodes compare the generation themselves, so only a queue needs readable tenants.
-        let is_own = self.routes_belong_to(tenant, generation)
-            || !matches!(picked, Some(Picked::Inbox(_))) && self.tenants.generation(tenant) == generation;
-        is_own && self.deliver_to_member(picked, tenant, shared, message, tried)
-    }
-
-    /// Like [`Self::deliver_to_group`], for a message that a persistent session was to get directly, and may not
-    /// receive. Records the denial. Also returns true if it has counted a drop for another cause.
-    pub(crate) fn deliver_denied(
-        self: &Arc<Self>,
-        (ClientKey { tenant, client }, incarnation): (&ClientKey, u64),
-        generation: u32,
-        group: GroupId,
-        message: &Message,
-    ) -> bool {
-        let denied = with_denial(message, client, incarnation).map(Arc::new);
-        let Some((message, shared)) = denied.zip(self.find_group(tenant, group, message)) else { return false };
-        match self.pick_except(tenant, &shared, &message, &[], &Denials::of(&message)) {
-            _ if !self.routes_belong_to(tenant, generation) => false,
-            // Such a delivery needs neither a queue nor a quorum.
-            Some(Picked::Inbox(member)) if member.options.qos.min(message.qos) == QoS::AtMostOnce => {
-                let Some(receiver) = self.inbox_receiver(tenant, &shared, member, &message) else { return false };
-                let mut to = Receivers { inboxes: vec![receiver], ..Receivers::default() };
-                self.address_sessions(tenant, &message, DeliveryPath::default(), &mut to);
-                self.deliver_everywhere(tenant, &message, &mut to.live, &to.nodes);
-                true
-            }
-            // The message had no queue when it was admitted, so the tenant's quota has not applied to it yet.
-            Some(Picked::Inbox(_)) if self.tenants.find(tenant).queue_shortage().is_some() => {
-                self.metrics.node().dropped.inc(counters::TENANT_QUOTA);
-                true
-            }
-            picked => self.deliver_to_member(picked, tenant, &shared, &message, &[]),
-        }
-    }
-
-    /// Like [`Self::deliver_to_group`], for a member that is already chosen.
-    pub(super) fn deliver_to_member(
-        self: &Arc<Self>,
-        picked: Option<Picked>,
-        tenant: &TenantId,
-        shared: &SharedFilter,
-        message: &Arc<Message>,
-        tried: &[NodeId],
-    ) -> bool {
-        match picked {
-            None => return false,
-            Some(Picked::Live(target)) => self.deliver_from_outside(message, &mut vec![target]),
-            Some(Picked::Node(node)) => {
-                self.send_to_node(node, tenant, &BatchTarget::Group(shared.clone()), message, tried);
-            }
-            Some(Picked::Inbox(inbox)) => {
-                let Some(receiver) = self.inbox_receiver(tenant, shared, inbox, message) else { return false };
-                let (node, inserted) = (Arc::clone(self), self.queue(insert_for(tenant, message, receiver)));
-                base_task::critical("shared delivery").spawn(async move {
-                    if inserted.await.is_err() {
-                        node.metrics.node().dropped.inc(counters::UNAVAILABLE);
-                    }
-                });
-            }
-        }
-        true
     }
 }
 

@@ -2,8 +2,8 @@
 //! however often this is interrupted and repeated.
 
 use crate::delivery::node::Node;
-use crate::delivery::routing::Picked;
 use crate::delivery::routing::denials::Denials;
+use crate::delivery::routing::{Picked, Search};
 use crate::records::counters;
 use base_types::{ClientId, ClientKey, Message, QoS, SharedFilter};
 use inbox_api::{GroupId, InboxError, InboxFuture, Insert, InsertOutcome, Origin};
@@ -141,7 +141,7 @@ impl Handover {
                     // Another node chooses among the members that it has now.
                     let direct = direct.filter(|_| self.is_deleted(node) != Ok(true));
                     let deliver = |(picked, group): (_, Arc<_>)| {
-                        node.deliver_to_member(Some(picked), tenant, &group, message, &[])
+                        node.deliver_to_member(picked, tenant, &group, message, Search::default())
                     };
                     return Ok(outcome.is_some() || direct.is_some_and(deliver));
                 }

@@ -1,5 +1,6 @@
 //! Sends messages to connected clients from tasks outside the shards, the threads that serve the connections.
 
+use super::Search;
 use crate::delivery::batch::BatchTarget;
 use crate::delivery::live::Target;
 use crate::delivery::mailbox::{Authorize, ShardCommand};
@@ -25,10 +26,11 @@ impl Node {
         message: &Arc<Message>,
         targets: &mut Vec<Target>,
         nodes: &[(NodeId, BatchTarget)],
+        search: Search<'_>,
     ) {
         self.deliver_from_outside(message, targets);
         for (node, target) in nodes {
-            self.send_to_node(*node, tenant, target, message, &[]);
+            self.send_to_node(*node, tenant, target, message, search);
         }
     }
 

@@ -1,6 +1,7 @@
 //! Remembers which shared subscription has given each message to a clean session, so that another member of the same
 //! one gets the message if this session does not (MQTT 5.0 §4.8.2).
 
+use super::Search;
 use crate::delivery::node::Node;
 use crate::records::counters;
 use base_types::{Message, QoS, SharedFilter, TenantId};
@@ -41,7 +42,8 @@ impl Shares {
         let (now, mut passed) = (node.clock.wall(), 0);
         for message in messages.filter(|message| !message.is_expired(now)) {
             if let Some(group) = groups.get(&Arc::as_ptr(message)) {
-                passed += usize::from(node.deliver_to_group(&group.0, generation, &group.1, message, &[]));
+                passed +=
+                    usize::from(node.deliver_to_group(&group.0, generation, &group.1, message, Search::default()));
             }
         }
         passed

@@ -1,0 +1,151 @@
+//! Tests of jobs whose first member stores nothing and doesn't take them, so that a persistent member must.
+
+use super::access_test::{BOSS, DENIED_A_JOB, join_and_leave, login, start_with_tokens};
+use crate::records::counters;
+use crate::testing::{Cluster, Device, Fate, clean, persistent, publish, until};
+use base_types::{QoS, TenantId};
+use inbox_api::FullPolicy;
+use inbox_store::Division;
+use mqtt_codec::{Connect, Packet, ReasonCode, Version};
+use mqtt_session::Settings;
+use std::sync::Arc;
+
+const GROUP: &str = "$share/group/jobs/#";
+
+/// Node, session and QoS of a member that is denied the jobs. Their publisher is on the first node.
+type Denied = (usize, fn(Version, &'static str) -> Connect, QoS);
+
+const CLEAN_ON_ANOTHER_NODE: Denied = (1, clean, QoS::ExactlyOnce);
+const DENIED: [Denied; 3] = [CLEAN_ON_ANOTHER_NODE, (1, persistent, QoS::AtMostOnce), (0, persistent, QoS::AtMostOnce)];
+
+/// Shared subscription whose only authorized member is offline.
+struct Jobs {
+    cluster: Cluster,
+    publisher: Device,
+    _denied: Device,
+}
+
+impl Jobs {
+    async fn start((node, session, qos): Denied, settings: Settings) -> Self {
+        let cluster = start_with_tokens(2, Division::Whole).await;
+        cluster.members[0].node.tenants.configure(&[(TenantId::default(), Arc::new(settings))].into());
+        join_and_leave(&cluster, BOSS, "allowed", GROUP, QoS::ExactlyOnce).await;
+        let mut denied = cluster.connect(node, login(DENIED_A_JOB, session(Version::V5, "denied"))).await;
+        denied.subscribe(GROUP, qos).await;
+        let publisher = cluster.connect(0, login(BOSS, persistent(Version::V5, "publisher"))).await;
+        Self { cluster, publisher, _denied: denied }
+    }
+
+    /// Returns the reason code of the acknowledgement, or `None` if the connection ends instead.
+    async fn publish(&mut self, job: &'static str, qos: QoS, packet_id: u16) -> Option<ReasonCode> {
+        match self.publisher.publish(publish("jobs/x", job, qos, packet_id)).await {
+            Some(Packet::PubAck(ack) | Packet::PubRec(ack)) => Some(ack.reason_code),
+            _ => None,
+        }
+    }
+
+    fn queued(&self) -> u64 {
+        self.cluster.members[0].node.inbox.stats().queued_messages
+    }
+}
+
+#[tokio::test]
+async fn a_job_is_queued_for_the_second_member_before_it_is_acknowledged() {
+    for denied in DENIED {
+        let mut jobs = Jobs::start(denied, Settings::default()).await;
+        for (qos, count) in [QoS::AtLeastOnce, QoS::ExactlyOnce].into_iter().zip(1..) {
+            assert_eq!(jobs.publish("job", qos, 1).await, Some(ReasonCode::Success));
+            assert_eq!(jobs.queued(), count, "{denied:?} {qos:?}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_job_that_the_second_member_could_not_queue_is_not_acknowledged() {
+    for denied in DENIED {
+        let mut jobs = Jobs::start(denied, Settings::default()).await;
+        jobs.cluster.members[0].to_inboxes.doom("doomed", Fate::Refused);
+        assert_ne!(jobs.publish("doomed", QoS::AtLeastOnce, 1).await, Some(ReasonCode::Success), "{denied:?}");
+    }
+}
+
+#[tokio::test]
+async fn the_node_repeats_the_insert_of_a_job_whose_retry_would_look_like_a_duplicate() {
+    let mut jobs = Jobs::start(CLEAN_ON_ANOTHER_NODE, Settings::default()).await;
+    let inboxes = Arc::clone(&jobs.cluster.members[0].to_inboxes);
+    inboxes.doom("doomed", Fate::Unheard);
+    jobs.publisher.send(Packet::Publish(publish("jobs/x", "doomed", QoS::ExactlyOnce, 1))).await;
+    until("the packet id is stored", || inboxes.has_come()).await;
+    inboxes.doom("doomed", Fate::NoLeader);
+    inboxes.release().await;
+    assert!(matches!(jobs.publisher.answer().await, Some(Packet::PubRec(ack)) if !ack.reason_code.is_error()));
+    assert!(inboxes.has_come());
+    assert_eq!(jobs.queued(), 1);
+}
+
+#[tokio::test]
+async fn a_job_is_queued_for_the_second_member_if_the_node_of_the_first_does_not_answer() {
+    for denied in &DENIED[..2] {
+        let mut jobs = Jobs::start(*denied, Settings::default()).await;
+        let [from, to] = [0, 1].map(|at| jobs.cluster.members[at].node.run.node);
+        jobs.cluster.links.cut(from, to);
+        assert_eq!(jobs.publish("job", QoS::AtLeastOnce, 1).await, Some(ReasonCode::Success));
+        assert_eq!(jobs.queued(), 1, "{denied:?}");
+    }
+}
+
+#[tokio::test]
+async fn the_full_queue_of_the_second_member_refuses_a_job_and_frees_its_packet_id() {
+    for (denied, qos) in DENIED.into_iter().flat_map(|it| [(it, QoS::AtLeastOnce), (it, QoS::ExactlyOnce)]) {
+        let settings =
+            Settings { session_inbox_size: 1, session_inbox_full: FullPolicy::Reject, ..Settings::default() };
+        let mut jobs = Jobs::start(denied, settings).await;
+        assert_eq!(jobs.publish("first", qos, 1).await, Some(ReasonCode::Success));
+        for _ in 0..2 {
+            assert_eq!(jobs.publish("second", qos, 2).await, Some(ReasonCode::QuotaExceeded), "{denied:?} {qos:?}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_tenant_without_room_is_refused_a_job_that_the_second_member_would_queue() {
+    for denied in DENIED {
+        let mut jobs = Jobs::start(denied, Settings::default()).await;
+        jobs.cluster.members[0].node.tenants.default.set_exceeds_disk_share(true);
+        assert_eq!(jobs.publish("job", QoS::AtLeastOnce, 1).await, Some(ReasonCode::QuotaExceeded), "{denied:?}");
+        assert_eq!(jobs.queued(), 0);
+    }
+}
+
+#[tokio::test]
+async fn a_tenant_without_room_queues_no_job_whichever_member_has_the_turn() {
+    let cluster = Cluster::start(1).await;
+    let mut live = cluster.connect(0, clean(Version::V5, "live")).await;
+    let mut stored = cluster.connect(0, persistent(Version::V5, "stored")).await;
+    for member in [&mut live, &mut stored] {
+        member.subscribe(GROUP, QoS::AtLeastOnce).await;
+    }
+    let mut publisher = cluster.connect(0, clean(Version::V5, "publisher")).await;
+    let node = &cluster.members[0].node;
+    node.tenants.default.set_exceeds_disk_share(true);
+    for _ in 0..4 {
+        publisher.publish(publish("jobs/x", "job", QoS::AtLeastOnce, 1)).await;
+    }
+    assert_eq!(node.inbox.stats().queued_messages, 0);
+}
+
+#[tokio::test]
+async fn a_job_that_all_members_are_denied_counts_as_not_authorized() {
+    let cluster = start_with_tokens(2, Division::Whole).await;
+    let mut members = Vec::new();
+    for (node, id) in [(0, "near"), (1, "far")] {
+        let mut member = cluster.connect(node, login(DENIED_A_JOB, persistent(Version::V5, id))).await;
+        member.subscribe(GROUP, QoS::AtMostOnce).await;
+        members.push(member);
+    }
+    let mut publisher = cluster.connect(0, login(BOSS, clean(Version::V5, "publisher"))).await;
+    publisher.publish(publish("jobs/x", "job", QoS::AtLeastOnce, 1)).await;
+    let dropped = |cause| cluster.members.iter().map(|it| it.node.metrics.node().dropped.get(cause)).sum::<u64>();
+    until("the job is counted", || dropped(counters::NOT_AUTHORIZED) == 1).await;
+    assert_eq!(dropped(counters::NODE_AWAY) + dropped(counters::OFFLINE), 0);
+}
