@@ -453,6 +453,27 @@ fn cut_power_while_passing(site: &mut Site<'_>, group: &Group) -> io::Result<()>
     site.strike(FaultKind::PowerCut, node, Duration::from_secs(1))
 }
 
+/// Kills the node of a publisher as soon as it has acknowledged a burst. The only connected members are denied the
+/// jobs, and have no queue for them, so the offline worker must have them all by then.
+pub(super) fn deny_before_crash(site: &mut Site<'_>) -> io::Result<()> {
+    let group = site.without_fault(|site| {
+        let (group, nodes) = (Group::open(site)?, site.draw_members(2));
+        let [here, there] = [nodes[0], nodes[nodes.len() - 1]].map(|node| site.cluster.mqtt(node));
+        let _members = group.retry(site, move |group, _, _| {
+            let jwt = group.jwt(DENIED[1], TOPIC);
+            let clean = Client::connect(there, &Connect { jwt: Some(&jwt), ..Connect::clean(Level::V5, DENIED[1]) })?;
+            let mut members = [group.connect_denied(there, DENIED[0])?, clean];
+            members.iter_mut().try_for_each(|member| join(member, 0)).map(|()| members)
+        })?;
+        site.pass(TAKES_EFFECT)?;
+        // `Site::retry` would return too late for the crash. An election may end the burst early.
+        site.until(TIMEOUT, |_| Ok(group.burst(here, 100, || Ok(())).err().map(|error| error.to_string())))?;
+        site.strike(FaultKind::Kill, nodes[0], site.tolerable(Duration::from_secs(5)))?;
+        site.end_fault().map(|()| group)
+    })?;
+    group.collect(site, &[WORKER], |_, _| Ok(Vec::new()))
+}
+
 /// Lets the only member renew its JWT at a cut-off node, which has read its jobs and does not know that the worker has
 /// joined. The new JWT denies the jobs, so the worker must get them all.
 pub(super) fn deny_at_renewal(site: &mut Site<'_>) -> io::Result<()> {

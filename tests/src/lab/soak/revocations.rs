@@ -423,6 +423,9 @@ pub(super) fn deny_worker(site: &mut Site<'_>) -> io::Result<()> {
     if site.step.is("jobs", "at-renewal") {
         return super::groups::deny_at_renewal(site);
     }
+    if site.step.is("jobs", "before-crash") {
+        return super::groups::deny_before_crash(site);
+    }
     if matches!(site.step.get("jobs"), "queued" | "in-power-cut") {
         return super::groups::deny_queued_jobs(site);
     }
