@@ -95,8 +95,10 @@ impl TokenRules {
         for (rule, number, Entry { allow, pattern, .. }) in entries {
             let names_fit = || readings(true, &rule.topic, client, user, entry_of).next().is_some();
             let exact = match &pattern {
-                // A widened pattern stands for many filters.
-                Pattern::Filter(filter) if rule.is_exact && names_fit() => Some(filter.clone()),
+                // A widened pattern stands for many filters. Without a wildcard, `eq` makes no difference.
+                Pattern::Filter(filter) if rule.is_exact && filter.contains(['+', '#']) && names_fit() => {
+                    Some(filter.clone())
+                }
                 _ => None,
             };
             let levels = Kinds::of(&rule.levels, &[false, true]);
@@ -113,7 +115,7 @@ impl TokenRules {
                     .push(FilterEntry::new(allow, filters).of_rule(number, levels));
             }
             // A filter with wildcards that is meant exactly is the topic of no message.
-            let is_no_topic = exact.is_some_and(|filter| filter.contains(['+', '#']));
+            let is_no_topic = exact.is_some();
             if is_no_topic && !allow {
                 continue;
             }
@@ -318,13 +320,15 @@ mod tests {
 
     #[test]
     fn a_wider_subscription_does_not_avoid_a_denial_for_some_qos_levels() {
-        let rights = of(&json!([
-            {"permission": "deny", "action": "subscribe", "topic": "s/secret", "qos": [1, 2]},
-            {"permission": "allow", "topic": "#"},
-        ]));
-        let filter = SubscriptionFilter::parse(&"s/#".into()).unwrap();
-        let subscribe = LEVELS.map(|level| rights.may_subscribe(&filter, level) != Subscribing::Denied);
-        assert_eq!(subscribe, [true, false, false]);
+        for topic in ["s/secret", "eq s/secret"] {
+            let rights = of(&json!([
+                {"permission": "deny", "action": "subscribe", "topic": topic, "qos": [1, 2]},
+                {"permission": "allow", "topic": "#"},
+            ]));
+            let filter = SubscriptionFilter::parse(&"s/#".into()).unwrap();
+            let subscribe = LEVELS.map(|level| rights.may_subscribe(&filter, level) != Subscribing::Denied);
+            assert_eq!(subscribe, [true, false, false], "{topic}");
+        }
     }
 
     #[test]
