@@ -183,8 +183,8 @@ pub(crate) async fn start(
     let operators = http::serve(sockets.api, sockets.api_tls, parts, &stop, &stop_http);
     let (bridges, streams) = (operators.bridges(), operators.stream_service());
     let (loaded, cluster) = (loaded.clone(), joined.map(|membership| membership.cluster.clone()));
-    if let Some(gossip) = cluster.clone() {
-        let comparison = cluster::compare_rules(gossip, Arc::clone(&access), stop.clone());
+    if let Some(membership) = joined {
+        let comparison = cluster::compare_rules(Arc::clone(&membership.status), Arc::clone(&access), stop.clone());
         base_task::service("rules of other nodes", &stop, comparison);
     }
     let reloader = Reloader { inputs, loaded, access, cluster, certificates, node: Arc::clone(&node), operators, logs };

@@ -76,3 +76,44 @@ fn the_acl_file_of_a_clients_own_node_decides() -> io::Result<()> {
             .any(|line| line.contains("will_not_authorized") && line.ends_with(" 1")))
     })
 }
+
+#[test]
+fn a_session_queues_what_only_a_node_that_is_down_allows() -> io::Result<()> {
+    const LIMIT: Duration = Duration::from_secs(120);
+    let (net, scratch) = (Net::loopback(3), tempfile::tempdir()?);
+    let file = scratch.path().join("mosquitto.acl");
+    fs::write(&file, "topic write #\ntopic read office/#\n")?;
+    let arguments = vec![format!("-Dauth.aclFile={}", file.display())];
+    let setup = ClusterSetup { arguments: arguments.clone(), ..ClusterSetup::of(3)? };
+    let mut cluster = Cluster::start(&net, setup, scratch.path(), LIMIT)?;
+    let resume = Connect::persistent(Level::V5, "device");
+    let mut device = Client::connect(cluster.mqtt(0), &resume)?;
+    device.subscribe("plant/#", 1)?;
+    device.disconnect()?;
+
+    cluster.kill(2)?;
+    cluster.change_arguments(Vec::new());
+    cluster.launch(2)?;
+    wait_until("the first node knows that the rules differ", LIMIT, || {
+        Ok(cluster.unready(2).is_none() && cluster.run(0, &["status"])?.1.contains("different access rules"))
+    })?;
+    cluster.kill(2)?;
+    wait_until("the node is known to be down", LIMIT, || {
+        Ok(!cluster.run(0, &["status"])?.1.contains("different access rules"))
+    })?;
+    cluster.kill(0)?;
+    cluster.change_arguments(arguments);
+    cluster.launch(0)?;
+    wait_until("a message is acknowledged", LIMIT, || {
+        let publisher = Client::connect(cluster.mqtt(0), &Connect::clean(Level::V5, "publisher"));
+        Ok(publisher.and_then(|mut it| it.publish("plant/x", "queued", 1, false)).is_ok_and(|code| code < 0x80))
+    })?;
+
+    cluster.change_arguments(Vec::new());
+    cluster.launch(2)?;
+    wait_until("the node is ready", LIMIT, || Ok(cluster.unready(2).is_none()))?;
+    let mut device = Client::connect(cluster.mqtt(2), &resume)?;
+    device.publish("plant/x", "later", 1, false)?;
+    assert_eq!(device.message()?.payload, "queued");
+    Ok(())
+}

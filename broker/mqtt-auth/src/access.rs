@@ -41,7 +41,7 @@ pub use explain::{Attempt, Explanation};
 use listeners::Listener;
 pub use listeners::ListenerAccess;
 use other_nodes::Comparison;
-pub use other_nodes::RulesBySetup;
+pub use other_nodes::{Layout, RulesBySetup};
 pub use wills::{ListenerTag, WillRules};
 
 /// Maximum time for which a password that a service has rejected is refused without asking again.

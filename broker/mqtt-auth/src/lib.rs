@@ -42,8 +42,8 @@ mod verifier;
 mod watched_file;
 
 pub use access::{
-    Access, AccessConfig, AccessDigests, AccessError, Anonymous, Attempt, ClusterRules, Explanation, ListenerAccess,
-    ListenerTag, RulesBySetup, WillRules,
+    Access, AccessConfig, AccessDigests, AccessError, Anonymous, Attempt, ClusterRules, Explanation, Layout,
+    ListenerAccess, ListenerTag, RulesBySetup, WillRules,
 };
 pub use acl::AclError;
 pub use answers::{Action, Answers, Ask, Ruling, Verdict};

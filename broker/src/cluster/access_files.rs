@@ -8,20 +8,23 @@ use base_cluster::{Cluster, Facts, Members};
 use base_types::NodeId;
 use management::Condition;
 use management::model::Alarm;
-use mqtt_auth::{Access, AccessDigests};
+use mqtt_auth::{Access, AccessDigests, Layout};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
 /// Gossip key of the digests of a node's users and access rules.
 const KEY: &str = "access-files";
+/// Interval at which the list of known nodes is read again, because it reports no changes.
+const LOOK_AGAIN: Duration = Duration::from_secs(1);
 
 /// Shares the digests of this node's users and rules.
 pub(crate) fn publish(cluster: &Cluster, access: &Access) {
     let AccessDigests { users, rules } = access.digests();
-    let value = json!({ "users": users, "rules": rules, "setups": access.rules_by_setup() });
+    let value = json!({ "users": users, "rules": rules, "setups": access.rules_by_setup(), "layout": access.layout() });
     if let Err(error) = cluster.publish(KEY, value.to_string().into_bytes()) {
         warn!(
             %error,
@@ -31,23 +34,37 @@ pub(crate) fn publish(cluster: &Cluster, access: &Access) {
     }
 }
 
-/// Compares the rules of this node with those of the other live nodes whenever either change, until `stop`.
-pub(crate) async fn compare_rules(cluster: Cluster, access: Arc<Access>, stop: CancellationToken) {
-    let (mut facts, mut members, mut compared) = (cluster.facts(), cluster.members(), BTreeMap::new());
+/// Compares the rules of this node with those of the other nodes whenever either change, until `stop`. Nodes that are
+/// down count too, because offline sessions wait for their return.
+pub(crate) async fn compare_rules(status: Arc<Status>, access: Arc<Access>, stop: CancellationToken) {
+    let cluster = &status.cluster;
+    let (mut facts, mut members, mut compared) = (cluster.facts(), cluster.members(), Default::default());
     loop {
-        let all = shared(&members.borrow_and_update().clone(), &facts.borrow_and_update().clone());
+        let (members_now, facts_now) = (members.borrow_and_update().clone(), facts.borrow_and_update().clone());
+        let known = status.known_nodes.all();
+        let mut layouts: BTreeMap<_, _> = known.iter().map(|(node, known)| (*node, known.layout.clone())).collect();
+        layouts.extend(members_now.nodes.keys().filter_map(|node| Some((*node, layout_of(&facts_now, *node)?))));
+        layouts.retain(|node, _| !status.known_nodes.is_gone(*node, &members_now));
+        let all = (shared(&members_now, &facts_now), layouts.into_values().collect::<Vec<_>>());
         if all != compared {
-            let others = all.iter().filter(|(node, _)| **node != cluster.me().node);
+            let others = all.0.iter().filter(|(node, _)| **node != cluster.me().node);
             let setups = others.filter_map(|(_, value)| serde_json::from_value(value["setups"].clone()).ok());
-            access.compare_with(&setups.collect::<Vec<_>>());
+            access.compare_with(&setups.collect::<Vec<_>>(), &all.1);
             compared = all;
         }
         tokio::select! {
             () = stop.cancelled() => return,
+            () = tokio::time::sleep(LOOK_AGAIN) => {}
             changed = facts.changed() => if changed.is_err() { return },
             changed = members.changed() => if changed.is_err() { return },
         }
     }
+}
+
+/// Returns the listeners of a node, if gossip knows them.
+pub(super) fn layout_of(facts: &Facts, node: NodeId) -> Option<Layout> {
+    let mut value: Value = serde_json::from_slice(facts.get(node, KEY)?).ok()?;
+    serde_json::from_value(value.get_mut("layout")?.take()).ok()
 }
 
 impl Status {

@@ -7,12 +7,15 @@
 //! Nodes that won't return are in a file of their own: those that an operator has evicted, and those whose address
 //! another node has now. Operators no longer see them.
 
+use super::access_files::layout_of;
 use super::landscape::evicted;
 use super::names::Names;
 use arc_swap::ArcSwap;
 use base_cluster::{Facts, MemberState, Members};
 use base_rpc::Rpc;
 use base_types::{Incarnation, NodeId, NodeRun};
+use base64ct::{Base64, Encoding};
+use mqtt_auth::Layout;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -31,6 +34,7 @@ const MAGIC: &str = "hermod-nodes 1";
 const NODES_MAX: usize = 4096;
 /// Optional words at the end of a node's line. Release 0.3.0 ignores them.
 const NAME: &str = "name=";
+const LAYOUT: &str = "listeners=";
 const UNANSWERED: &str = "unanswered";
 const LOOK_AGAIN: Duration = Duration::from_secs(1);
 
@@ -45,6 +49,8 @@ pub(crate) struct KnownNode {
     pub(crate) name: Option<String>,
     /// Whether the node has ever responded to this one. If not, it may have been down before this node joined.
     pub(crate) has_answered: bool,
+    /// Listeners that the node had last.
+    pub(crate) layout: Layout,
 }
 
 /// State in which a node was last seen.
@@ -130,7 +136,12 @@ impl KnownNodesFile {
         loop {
             let now = members.borrow_and_update().clone();
             let (shared, before) = (facts.borrow().clone(), self.nodes.all());
-            let after = updated(&before, &now, &evicted(&now, &shared), |node| names.of(node, &shared).name);
+            let mut after = updated(&before, &now, &evicted(&now, &shared), |node| names.of(node, &shared).name);
+            for (node, known) in &mut after {
+                if let Some(layout) = layout_of(&shared, *node) {
+                    known.layout = layout;
+                }
+            }
             if after != *before {
                 let addresses: BTreeSet<_> = now.live_peers().map(|member| member.addr).collect();
                 let gone = after.values().filter(|node| node.last_seen == LastSeen::Gone);
@@ -177,13 +188,21 @@ fn updated(
         };
         let has_answered = member.rpc == Some(true) || known.is_some_and(|known| known.has_answered);
         let name = name_of(member.run.node);
-        nodes.insert(member.run.node, KnownNode { run: member.run, addr, last_seen, name, has_answered });
+        let layout = known.map(|known| known.layout.clone()).unwrap_or_default();
+        nodes.insert(member.run.node, KnownNode { run: member.run, addr, last_seen, name, has_answered, layout });
     }
     let nowhere = SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0));
     let is_live = |node: NodeId| members.get(node).is_some_and(|member| member.state.is_live());
     // A process that was declared gone behind a broken link may return.
     for run in evicted.iter().filter(|run| run.node != members.me && !is_live(run.node)) {
-        let unmet = KnownNode { run: *run, addr: nowhere, last_seen: LastSeen::Gone, name: None, has_answered: false };
+        let unmet = KnownNode {
+            run: *run,
+            addr: nowhere,
+            last_seen: LastSeen::Gone,
+            name: None,
+            has_answered: false,
+            layout: Layout::default(),
+        };
         let known = nodes.entry(run.node).or_insert(unmet);
         if known.run <= *run {
             known.last_seen = LastSeen::Gone;
@@ -220,6 +239,9 @@ fn print<'a>(nodes: impl Iterator<Item = &'a KnownNode>) -> String {
         for word in name.as_deref().into_iter().chain((!node.has_answered).then_some(UNANSWERED)) {
             line.extend([" ", word]);
         }
+        if let Some(json) = serde_json::to_vec(&node.layout).ok().filter(|_| node.layout != Layout::default()) {
+            line.extend([" ", LAYOUT, &Base64::encode_string(&json)]);
+        }
         line + "\n"
     };
     format!("{MAGIC}\n{}", nodes.map(line).collect::<String>())
@@ -238,8 +260,10 @@ fn parse(text: &str) -> Option<KnownNodes> {
         let state = words.next()?;
         let last_seen = LastSeen::ALL.into_iter().find(|(_, known)| *known == state)?.0;
         let name = words.clone().find_map(|word| word.strip_prefix(NAME)).map(str::to_owned);
+        let json = words.clone().find_map(|word| Base64::decode_vec(word.strip_prefix(LAYOUT)?).ok());
+        let layout = json.and_then(|json| serde_json::from_slice(&json).ok()).unwrap_or_default();
         let has_answered = words.all(|word| word != UNANSWERED);
-        Some((node, KnownNode { run: NodeRun { node, incarnation }, addr, last_seen, name, has_answered }))
+        Some((node, KnownNode { run: NodeRun { node, incarnation }, addr, last_seen, name, has_answered, layout }))
     };
     lines.map(node).collect()
 }
@@ -275,9 +299,11 @@ mod tests {
             (2, 2, MemberState::Left(now)),
             (u64::MAX, 3, MemberState::Dead(now)),
         ]);
-        let nodes = updated(&KnownNodes::new(), &met, &[], |_| None);
+        let mut nodes = updated(&KnownNodes::new(), &met, &[], |_| None);
+        nodes.get_mut(&NodeId(2)).unwrap().layout = serde_json::from_str(r#"{"setups": ["[] None"]}"#).unwrap();
         write(dir.path(), &nodes).unwrap();
         let again = KnownNodesFile::open(dir.path()).nodes().all();
+        assert_eq!(*again, nodes);
         assert_eq!(states(&again), [(2, LastSeen::Stopped), (u64::MAX, LastSeen::Met)]);
         let alone = members(&[(1, 1, MemberState::Alive)]);
         assert_eq!(updated(&again, &alone, &[], |_| None), *again, "a node stays although gossip does not know it");

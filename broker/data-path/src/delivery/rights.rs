@@ -279,15 +279,15 @@ impl Node {
     /// Returns the owner under which to import a session of `owner`. That is the owner of the client's session in this
     /// cluster, if every client that can resume that session could have resumed the imported one too.
     pub fn owner_for_import(&self, id: &ClientKey, owner: &ByteString) -> ByteString {
-        let takes_over =
-            |current: &ByteString| match self.owners.adopts(current, self.access.may_adopt_anonymous_everywhere()) {
-                Adopts::Anybodys => true,
-                Adopts::Anonymous if owner.is_empty() => true,
-                Adopts::Anonymous | Adopts::Nobodys => {
-                    let names = self.principals(id, current);
-                    !names.is_empty() && names.iter().all(|it| self.is_owner(it, owner))
-                }
-            };
+        let (may_adopt, has_users) = (self.access.may_adopt_anonymous_everywhere(), self.access.has_users_elsewhere());
+        let takes_over = |current: &ByteString| match self.owners.adopts(current, may_adopt, has_users) {
+            Adopts::Anybodys => true,
+            Adopts::Anonymous if owner.is_empty() => true,
+            Adopts::Anonymous | Adopts::Nobodys => {
+                let names = self.principals(id, current);
+                !names.is_empty() && names.iter().all(|it| self.is_owner(it, owner))
+            }
+        };
         self.inbox.owner(id).filter(takes_over).unwrap_or_else(|| owner.clone())
     }
 

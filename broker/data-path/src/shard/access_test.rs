@@ -243,7 +243,7 @@ async fn a_shared_subscription_prefers_authorized_members_while_the_nodes_have_d
         member.subscribe("$share/group/jobs/#", qos).await;
         members.push(member);
     }
-    cluster.members[0].node.access.compare_with(&[[("another setup".to_owned(), String::new())].into()]);
+    cluster.members[0].node.access.compare_with(&[[("another setup".to_owned(), String::new())].into()], &[]);
     let mut publisher = cluster.connect(0, clean(Version::V5, "publisher")).await;
     for payload in ["1", "2", "3"] {
         publisher.publish(publish("jobs/b", payload, QoS::AtLeastOnce, 1)).await;

@@ -279,7 +279,7 @@ impl Shard {
             self.node.owners.owner(&id.tenant, user)
         };
         let may_adopt = principal.is_some_and(|principal| self.node.access.may_adopt_anonymous(principal));
-        let adopts = self.node.owners.adopts(&owner, may_adopt);
+        let adopts = self.node.owners.adopts(&owner, may_adopt, self.node.access.has_users_elsewhere());
         (owner, adopts)
     }
 

@@ -112,9 +112,10 @@ impl Owners {
     }
 
     /// Returns which sessions of other owners a client may take over. A session that was created without a user name
-    /// goes to the first user who connects with its client id, if this user `may_adopt_anonymous`.
-    pub(crate) fn adopts(&self, owner: &ByteString, may_adopt_anonymous: bool) -> Adopts {
-        match (self.no_users, !owner.is_empty() && may_adopt_anonymous) {
+    /// goes to the first user who connects with its client id, if this user `may_adopt_anonymous`. Sessions of users
+    /// are safe if a listener of another node `has_users`.
+    pub(crate) fn adopts(&self, owner: &ByteString, may_adopt_anonymous: bool, has_users: bool) -> Adopts {
+        match (self.no_users && !has_users, !owner.is_empty() && may_adopt_anonymous) {
             (true, _) => Adopts::Anybodys,
             (false, true) => Adopts::Anonymous,
             (false, false) => Adopts::Nobodys,
@@ -241,9 +242,10 @@ mod tests {
     #[test]
     fn only_sessions_without_a_user_go_to_another_one_while_there_are_users() {
         let owners = Owners::new([], false);
-        assert_eq!(owners.adopts(&"ann".into(), true), Adopts::Anonymous);
-        assert_eq!(owners.adopts(&"ann".into(), false), Adopts::Nobodys);
-        assert_eq!(owners.adopts(&"".into(), true), Adopts::Nobodys);
-        assert_eq!(Owners::new([], true).adopts(&"".into(), true), Adopts::Anybodys);
+        assert_eq!(owners.adopts(&"ann".into(), true, false), Adopts::Anonymous);
+        assert_eq!(owners.adopts(&"ann".into(), false, false), Adopts::Nobodys);
+        assert_eq!(owners.adopts(&"".into(), true, false), Adopts::Nobodys);
+        assert_eq!(Owners::new([], true).adopts(&"".into(), true, false), Adopts::Anybodys);
+        assert_eq!(Owners::new([], true).adopts(&"".into(), true, true), Adopts::Nobodys);
     }
 }

@@ -265,7 +265,10 @@ impl Access {
     }
 
     fn adopts_anonymous(&self, own: &Self, is_local: bool) -> bool {
-        let is_alone = || self.everywhere().all(|other| std::ptr::eq(other, own) || !other.accepts_anonymous());
+        let is_alone = || {
+            !self.accepts_anonymous_elsewhere()
+                && self.everywhere().all(|other| std::ptr::eq(other, own) || !other.accepts_anonymous())
+        };
         match own.anonymous {
             Anonymous::Always => true,
             Anonymous::OnlyLocal => is_local && is_alone(),

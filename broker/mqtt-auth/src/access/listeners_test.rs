@@ -204,8 +204,8 @@ fn the_session_of_an_account_queues_what_a_certificate_allows_at_another_listene
 async fn a_session_depends_on_its_connection_if_another_node_lacks_its_listener() {
     let files = Files::new(&[("ann", "a")], None);
     let (here, there) = (with_listener(&files, false), files.open());
-    here.compare_with(&[there.rules_by_setup()]);
-    there.compare_with(&[here.rules_by_setup()]);
+    here.compare_with(&[there.rules_by_setup()], &[]);
+    there.compare_with(&[here.rules_by_setup()], &[]);
     assert!(there.rules_differ());
     assert!(here.has_rules_of_login(&connected(&here, "devices", Some("ann")).await, false));
     assert!(!here.has_rules_of_login(&connected(&here, "tcp", Some("ann")).await, false));
@@ -218,8 +218,22 @@ async fn an_edit_that_has_not_reached_all_nodes_leaves_no_trace_in_sessions() {
     files.write("acl.yml", "rules: [{allow: all, topics: b}]");
     for (reloaded, differ) in [(&here, true), (&there, false)] {
         reloaded.reload().unwrap();
-        here.compare_with(&[there.rules_by_setup()]);
+        here.compare_with(&[there.rules_by_setup()], &[]);
         assert_eq!(here.rules_differ(), differ);
         assert!(!here.has_rules_of_login(&connected(&here, "tcp", Some("ann")).await, false));
     }
+}
+
+#[tokio::test]
+async fn a_listener_that_only_another_node_has_keeps_the_sessions_of_its_clients() {
+    let (node, lan) = (Files::new(&[("ann", "a")], None), Files::new(&[("ann", "b")], None));
+    let here = Access::open(AccessConfig { anonymous: Anonymous::Never, ..node.config.clone() }).unwrap();
+    let ann = enter(&here, "tcpListener", &connect(Some("ann"), "a", THERE)).await.unwrap();
+    let there = open(&node, &lan);
+    here.compare_with(&[], &[there.layout()]);
+    assert!(!here.may_adopt_anonymous(&ann) && here.has_users_elsewhere());
+    here.compare_with(&[], &[]);
+    assert!(here.may_adopt_anonymous(&ann) && !here.has_users_elsewhere());
+    there.compare_with(&[], &[there.layout()]);
+    assert!(!there.accepts_anonymous_elsewhere() && !there.has_users_elsewhere());
 }

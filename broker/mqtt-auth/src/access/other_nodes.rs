@@ -1,12 +1,27 @@
 //! Compares this node's listeners with those of the other nodes. A publisher's node applies the rules of a persistent
-//! session's user, which is right only if it has the same rules as the client's node.
+//! session's user, which is right only if it has the same rules as the client's node. And a session must stay with its
+//! owner, although only some nodes have the owner's listener.
 
 use super::Access;
-use std::collections::BTreeMap;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 /// Digests of a node's files with rules, by the setup (providers and rules file) of the listeners that use them.
 pub type RulesBySetup = BTreeMap<String, String>;
+
+/// Listeners of a node. Unlike the content of files, they still matter while the node is down, because offline sessions
+/// wait for its return.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Layout {
+    /// Keys of its [`RulesBySetup`].
+    setups: BTreeSet<String>,
+    /// Names of the listeners with their own settings that accept anonymous clients.
+    with_anonymous: BTreeSet<String>,
+    /// Names of the listeners with their own settings that have users.
+    with_users: BTreeSet<String>,
+}
 
 /// Result of the last comparison, for the node or one listener.
 #[derive(Default)]
@@ -15,21 +30,52 @@ pub(super) struct Comparison {
     is_missing_elsewhere: AtomicBool,
     /// Whether another node has rules that this node lacks.
     lacks_rules: AtomicBool,
+    /// Whether a listener that only other nodes have accepts anonymous clients.
+    lacks_anonymous: AtomicBool,
+    /// Whether such a listener has users.
+    lacks_users: AtomicBool,
 }
 
 impl Access {
     /// Returns what the other nodes need for [`Self::compare_with`].
     #[must_use]
     pub fn rules_by_setup(&self) -> RulesBySetup {
-        let used = self.everywhere().filter(|access| access.is_used);
-        used.map(|access| (access.setup(), access.digest_of_rules())).collect()
+        let mut digests: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
+        for access in self.everywhere().filter(|access| access.is_used) {
+            digests.entry(access.setup()).or_default().insert(access.digest_of_rules());
+        }
+        digests.into_iter().map(|(setup, digests)| (setup, digests.into_iter().collect())).collect()
     }
 
-    /// Compares this node with the other live ones.
-    pub fn compare_with(&self, others: &[RulesBySetup]) {
+    /// Like [`Self::rules_by_setup`], for what the other nodes remember while this one is down.
+    #[must_use]
+    pub fn layout(&self) -> Layout {
+        let names = |fits: fn(&Self) -> bool| {
+            self.listeners
+                .iter()
+                .filter(|it| fits(it))
+                .filter_map(|it| Some(it.listener.as_ref()?.name.clone()))
+                .collect()
+        };
+        Layout {
+            setups: self.rules_by_setup().into_keys().collect(),
+            with_anonymous: names(Self::accepts_anonymous),
+            with_users: names(Self::names_clients),
+        }
+    }
+
+    /// Compares this node with the other live ones, and with the `layouts` of all others, even those that are down.
+    pub fn compare_with(&self, others: &[RulesBySetup], layouts: &[Layout]) {
         let own = self.rules_by_setup();
-        let lacks_rules = others.iter().flatten().any(|(setup, digest)| own.get(setup) != Some(digest));
+        let lacks_rules = others.iter().flatten().any(|(setup, digest)| own.get(setup) != Some(digest))
+            || layouts.iter().flat_map(|it| &it.setups).any(|setup| !own.contains_key(setup));
         self.comparison.lacks_rules.store(lacks_rules, Ordering::Relaxed);
+        // If both nodes have a listener, a rolling restart is changing its settings, and each node follows its own.
+        let lacks = |names: fn(&Layout) -> &BTreeSet<String>| {
+            layouts.iter().flat_map(names).any(|name| self.at(name).listener.is_none())
+        };
+        self.comparison.lacks_anonymous.store(lacks(|it| &it.with_anonymous), Ordering::Relaxed);
+        self.comparison.lacks_users.store(lacks(|it| &it.with_users), Ordering::Relaxed);
         for access in self.everywhere() {
             let setup = access.setup();
             let is_missing = others.iter().any(|other| !other.contains_key(&setup));
@@ -41,6 +87,17 @@ impl Access {
     #[must_use]
     pub fn rules_differ(&self) -> bool {
         self.comparison.lacks_rules.load(Ordering::Relaxed)
+    }
+
+    /// Returns whether a listener that only other nodes have has users.
+    #[must_use]
+    pub fn has_users_elsewhere(&self) -> bool {
+        self.comparison.lacks_users.load(Ordering::Relaxed)
+    }
+
+    /// Returns whether a listener that only other nodes have accepts anonymous clients.
+    pub(super) fn accepts_anonymous_elsewhere(&self) -> bool {
+        self.comparison.lacks_anonymous.load(Ordering::Relaxed)
     }
 
     /// Returns whether another node can't find the rules for the clients of this listener.
