@@ -78,12 +78,24 @@ fn the_acl_file_of_a_clients_own_node_decides() -> io::Result<()> {
 }
 
 #[test]
-fn a_session_queues_what_only_a_node_that_is_down_allows() -> io::Result<()> {
+fn a_session_queues_what_only_a_node_without_an_acl_file_allows_while_that_is_down() -> io::Result<()> {
+    queue_for_node_that_is_down(None)
+}
+
+#[test]
+fn a_session_queues_what_only_the_acl_file_of_one_node_allows_while_that_is_down() -> io::Result<()> {
+    queue_for_node_that_is_down(Some("topic #\n"))
+}
+
+fn queue_for_node_that_is_down(its_rules: Option<&str>) -> io::Result<()> {
     const LIMIT: Duration = Duration::from_secs(120);
     let (net, scratch) = (Net::loopback(3), tempfile::tempdir()?);
-    let file = scratch.path().join("mosquitto.acl");
-    fs::write(&file, "topic write #\ntopic read office/#\n")?;
-    let arguments = vec![format!("-Dauth.aclFile={}", file.display())];
+    let with_file = |name: &str, rules: &str| {
+        let file = scratch.path().join(name);
+        fs::write(&file, rules).map(|()| vec![format!("-Dauth.aclFile={}", file.display())])
+    };
+    let arguments = with_file("common.acl", "topic write #\ntopic read office/#\n")?;
+    let other = its_rules.map_or(Ok(Vec::new()), |rules| with_file("other.acl", rules))?;
     let setup = ClusterSetup { arguments: arguments.clone(), ..ClusterSetup::of(3)? };
     let mut cluster = Cluster::start(&net, setup, scratch.path(), LIMIT)?;
     let resume = Connect::persistent(Level::V5, "device");
@@ -92,7 +104,7 @@ fn a_session_queues_what_only_a_node_that_is_down_allows() -> io::Result<()> {
     device.disconnect()?;
 
     cluster.kill(2)?;
-    cluster.change_arguments(Vec::new());
+    cluster.change_arguments(other.clone());
     cluster.launch(2)?;
     wait_until("the first node knows that the rules differ", LIMIT, || {
         Ok(cluster.unready(2).is_none() && cluster.run(0, &["status"])?.1.contains("different access rules"))
@@ -109,7 +121,7 @@ fn a_session_queues_what_only_a_node_that_is_down_allows() -> io::Result<()> {
         Ok(publisher.and_then(|mut it| it.publish("plant/x", "queued", 1, false)).is_ok_and(|code| code < 0x80))
     })?;
 
-    cluster.change_arguments(Vec::new());
+    cluster.change_arguments(other);
     cluster.launch(2)?;
     wait_until("the node is ready", LIMIT, || Ok(cluster.unready(2).is_none()))?;
     let mut device = Client::connect(cluster.mqtt(2), &resume)?;

@@ -8,7 +8,8 @@ use base_cluster::{Cluster, Facts, Members};
 use base_types::NodeId;
 use management::Condition;
 use management::model::Alarm;
-use mqtt_auth::{Access, AccessDigests, Layout};
+use mqtt_auth::{Access, AccessDigests, Layout, RulesBySetup};
+use serde::Deserialize;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -43,7 +44,9 @@ pub(crate) async fn compare_rules(status: Arc<Status>, access: Arc<Access>, stop
         let (members_now, facts_now) = (members.borrow_and_update().clone(), facts.borrow_and_update().clone());
         let known = status.known_nodes.all();
         let mut layouts: BTreeMap<_, _> = known.iter().map(|(node, known)| (*node, known.layout.clone())).collect();
-        layouts.extend(members_now.nodes.keys().filter_map(|node| Some((*node, layout_of(&facts_now, *node)?))));
+        layouts.extend(
+            members_now.nodes.keys().filter_map(|node| Some((*node, layout_of(&members_now, &facts_now, *node)?))),
+        );
         layouts.retain(|node, _| !status.known_nodes.is_gone(*node, &members_now));
         let all = (shared(&members_now, &facts_now), layouts.into_values().collect::<Vec<_>>());
         if all != compared {
@@ -61,10 +64,16 @@ pub(crate) async fn compare_rules(status: Arc<Status>, access: Arc<Access>, stop
     }
 }
 
-/// Returns the listeners of a node, if gossip knows them.
-pub(super) fn layout_of(facts: &Facts, node: NodeId) -> Option<Layout> {
-    let mut value: Value = serde_json::from_slice(facts.get(node, KEY)?).ok()?;
-    serde_json::from_value(value.get_mut("layout")?.take()).ok()
+/// Returns the listeners of a live node, once gossip has its rules and those of this node.
+pub(super) fn layout_of(members: &Members, facts: &Facts, node: NodeId) -> Option<Layout> {
+    #[derive(Deserialize)]
+    struct Shared {
+        setups: RulesBySetup,
+        layout: Layout,
+    }
+    let of = |node| serde_json::from_slice::<Shared>(facts.get(node, KEY)?).ok();
+    let theirs = members.get(node).filter(|member| member.state.is_live()).and_then(|_| of(node))?;
+    Some(theirs.layout.compared(&theirs.setups, &of(members.me)?.setups))
 }
 
 impl Status {

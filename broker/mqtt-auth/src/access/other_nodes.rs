@@ -10,8 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 /// Digests of a node's files with rules, by the setup (providers and rules file) of the listeners that use them.
 pub type RulesBySetup = BTreeMap<String, String>;
 
-/// Listeners of a node. Unlike the content of files, they still matter while the node is down, because offline sessions
-/// wait for its return.
+/// Listeners of a node. They still matter while the node is down, because offline sessions wait for its return.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Layout {
@@ -21,6 +20,21 @@ pub struct Layout {
     with_anonymous: BTreeSet<String>,
     /// Names of the listeners with their own settings that have users.
     with_users: BTreeSet<String>,
+    /// Whether its files had other rules than those of this node. An edit that it misses while it is down doesn't
+    /// count.
+    had_other_rules: bool,
+}
+
+impl Layout {
+    /// Records how the rules of a live node compare with this node's `own`.
+    #[must_use]
+    pub fn compared(self, theirs: &RulesBySetup, own: &RulesBySetup) -> Self {
+        Self { had_other_rules: lacks_any(own, theirs), ..self }
+    }
+}
+
+fn lacks_any(own: &RulesBySetup, theirs: &RulesBySetup) -> bool {
+    theirs.iter().any(|(setup, digest)| own.get(setup) != Some(digest))
 }
 
 /// Result of the last comparison, for the node or one listener.
@@ -40,11 +54,8 @@ impl Access {
     /// Returns what the other nodes need for [`Self::compare_with`].
     #[must_use]
     pub fn rules_by_setup(&self) -> RulesBySetup {
-        let mut digests: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
-        for access in self.everywhere().filter(|access| access.is_used) {
-            digests.entry(access.setup()).or_default().insert(access.digest_of_rules());
-        }
-        digests.into_iter().map(|(setup, digests)| (setup, digests.into_iter().collect())).collect()
+        let used = self.everywhere().filter(|access| access.is_used);
+        used.map(|access| (access.setup(), access.digest_of_rules())).collect()
     }
 
     /// Like [`Self::rules_by_setup`], for what the other nodes remember while this one is down.
@@ -61,14 +72,15 @@ impl Access {
             setups: self.rules_by_setup().into_keys().collect(),
             with_anonymous: names(Self::accepts_anonymous),
             with_users: names(Self::names_clients),
+            had_other_rules: false,
         }
     }
 
     /// Compares this node with the other live ones, and with the `layouts` of all others, even those that are down.
     pub fn compare_with(&self, others: &[RulesBySetup], layouts: &[Layout]) {
         let own = self.rules_by_setup();
-        let lacks_rules = others.iter().flatten().any(|(setup, digest)| own.get(setup) != Some(digest))
-            || layouts.iter().flat_map(|it| &it.setups).any(|setup| !own.contains_key(setup));
+        let lacks_rules = others.iter().any(|theirs| lacks_any(&own, theirs))
+            || layouts.iter().any(|it| it.had_other_rules || it.setups.iter().any(|setup| !own.contains_key(setup)));
         self.comparison.lacks_rules.store(lacks_rules, Ordering::Relaxed);
         // If both nodes have a listener, a rolling restart is changing its settings, and each node follows its own.
         let lacks = |names: fn(&Layout) -> &BTreeSet<String>| {
@@ -111,7 +123,10 @@ impl Access {
         let providers: Vec<&str> = self.providers.iter().map(|(name, _)| name.as_str()).collect();
         let own_file = self.listener.as_ref().filter(|listener| listener.has_own_rules);
         let file = self.rules.as_ref().map(|_| own_file.map_or("", |listener| &listener.name));
-        format!("{providers:?} {file:?}")
+        // A provider such as Dynamic Security has rules in its own file.
+        let has_rules = self.providers.iter().any(|(_, provider)| provider.rules_for_others().is_some());
+        let owner = self.listener.as_ref().filter(|it| it.has_own_providers && has_rules).map(|it| &it.name);
+        format!("{providers:?} {file:?} {owner:?}")
     }
 
     fn digest_of_rules(&self) -> String {
