@@ -118,8 +118,6 @@ pub enum Fate {
     Lost,
     /// The command is not applied, and the caller gets an error after which it does not repeat the command.
     Refused,
-    /// The command is not applied, and the caller is told so.
-    NoLeader,
     /// Like [`Self::Refused`], but the error waits for [`Doubtful::release`].
     RefusedLate,
     /// The command waits for [`Doubtful::release`].
@@ -198,7 +196,6 @@ impl RangeClient for Doubtful {
                 })
             }
             Some((_, Fate::Refused)) => Box::pin(std::future::ready(refused())),
-            Some((_, Fate::NoLeader)) => Box::pin(std::future::ready(Err(MutateError::NoLeader))),
             Some((_, Fate::RefusedLate)) => {
                 let (released, done) = (Arc::clone(&self.released), Arc::clone(&self.late_is_done));
                 Box::pin(async move {

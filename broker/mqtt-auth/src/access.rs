@@ -82,6 +82,8 @@ pub struct AccessConfig {
     pub listeners: Vec<ListenerAccess>,
     /// Whether `listeners` has all listeners, so that no client gets the node's settings as they are.
     pub has_all_listeners: bool,
+    /// Names of the listeners that have the node's settings.
+    pub plain_listeners: Vec<String>,
 }
 
 /// Reason why a provider or the rules file can't be used.
@@ -132,6 +134,8 @@ pub struct Access {
     listener: Option<Listener>,
     /// Whether clients can connect with these users and rules.
     is_used: bool,
+    /// See [`AccessConfig::plain_listeners`].
+    plain_listeners: Vec<String>,
     comparison: Comparison,
 }
 
@@ -192,6 +196,7 @@ impl Access {
             listeners: Vec::new(),
             listener: None,
             is_used: !config.has_all_listeners,
+            plain_listeners: config.plain_listeners,
             comparison: Comparison::default(),
         };
         for listener in config.listeners {

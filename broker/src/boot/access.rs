@@ -37,6 +37,7 @@ pub(crate) fn access_config(config: &NodeConfig) -> AccessConfig {
         // If each listener has its own users, no client uses those of the node.
         anonymous: if has_all_listeners { Anonymous::Never } else { config.anonymous() },
         has_all_listeners,
+        plain_listeners: others.iter().map(|listener| listener.name().to_owned()).collect(),
         fetch: Some(fetch),
         listeners: own.into_iter().map(of_listener).collect(),
         ..AccessConfig::default()

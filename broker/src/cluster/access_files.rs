@@ -44,9 +44,10 @@ pub(crate) async fn compare_rules(status: Arc<Status>, access: Arc<Access>, stop
         let (members_now, facts_now) = (members.borrow_and_update().clone(), facts.borrow_and_update().clone());
         let known = status.known_nodes.all();
         let mut layouts: BTreeMap<_, _> = known.iter().map(|(node, known)| (*node, known.layout.clone())).collect();
-        layouts.extend(
-            members_now.nodes.keys().filter_map(|node| Some((*node, layout_of(&members_now, &facts_now, *node)?))),
-        );
+        for node in facts_now.iter().map(|facts| facts.run().node) {
+            let layout = layout_of(&members_now, &facts_now, node, layouts.get(&node));
+            layouts.extend(layout.map(|layout| (node, layout)));
+        }
         layouts.retain(|node, _| !status.known_nodes.is_gone(*node, &members_now));
         let all = (shared(&members_now, &facts_now), layouts.into_values().collect::<Vec<_>>());
         if all != compared {
@@ -64,15 +65,17 @@ pub(crate) async fn compare_rules(status: Arc<Status>, access: Arc<Access>, stop
     }
 }
 
-/// Returns the listeners of a live node, once gossip has its rules and those of this node.
-pub(super) fn layout_of(members: &Members, facts: &Facts, node: NodeId) -> Option<Layout> {
+/// Returns the listeners of a node, if gossip has its rules and those of this node. What is `known` about a node that
+/// is down stays as it is.
+pub(super) fn layout_of(members: &Members, facts: &Facts, node: NodeId, known: Option<&Layout>) -> Option<Layout> {
     #[derive(Deserialize)]
     struct Shared {
         setups: RulesBySetup,
         layout: Layout,
     }
     let of = |node| serde_json::from_slice::<Shared>(facts.get(node, KEY)?).ok();
-    let theirs = members.get(node).filter(|member| member.state.is_live()).and_then(|_| of(node))?;
+    let is_live = members.get(node).is_some_and(|member| member.state.is_live());
+    let theirs = of(node).filter(|_| is_live || known.is_none_or(|known| *known == Layout::default()))?;
     Some(theirs.layout.compared(&theirs.setups, &of(members.me)?.setups))
 }
 

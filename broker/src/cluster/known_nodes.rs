@@ -138,7 +138,7 @@ impl KnownNodesFile {
             let (shared, before) = (facts.borrow().clone(), self.nodes.all());
             let mut after = updated(&before, &now, &evicted(&now, &shared), |node| names.of(node, &shared).name);
             for (node, known) in &mut after {
-                if let Some(layout) = layout_of(&now, &shared, *node) {
+                if let Some(layout) = layout_of(&now, &shared, *node, Some(&known.layout)) {
                     known.layout = layout;
                 }
             }

@@ -60,9 +60,10 @@ impl Deferred {
         if may_come_again { 0 } else { self.receivers }
     }
 
-    /// Returns where the packet id of the message is stored.
-    pub(super) fn stored_id(&self) -> Option<StoredId> {
-        self.inbound.map(|id| (self.owner.0.clone(), self.owner.1, id))
+    /// Returns where the packet id of a message is stored that will be retained.
+    pub(super) fn retained_id(&self) -> Option<StoredId> {
+        let id = self.inbound.filter(|_| self.message.retain)?;
+        Some((self.owner.0.clone(), self.owner.1, id))
     }
 }
 
@@ -125,11 +126,6 @@ impl Shard {
     ) -> Commits {
         if self.has_moved(&deferred.owner, deferred.since, checked).await {
             self.count_dropped(counters::UNAVAILABLE, deferred.receivers);
-            // A persistent member may be the only one that could take the job.
-            if deferred.postponed.has_backup && deferred.inbound.is_none() {
-                let failed = std::future::ready(Err(InboxError::Unknown));
-                return Commits::from_iter([commits::Commit::Queued(Box::pin(failed))]);
-            }
             let Deferred { tenant, message, source, path, permit, .. } = deferred;
             let is_retained = message.retain && path.ordered;
             let propose = || self.node.retain.retain(&tenant, message, source.connection);

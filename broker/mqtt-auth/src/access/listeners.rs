@@ -75,6 +75,7 @@ impl Access {
             listeners: Vec::new(),
             listener: Some(listener),
             is_used: true,
+            plain_listeners: Vec::new(),
             comparison: Comparison::default(),
         });
         Ok(())

@@ -234,6 +234,12 @@ async fn a_listener_that_only_another_node_has_keeps_the_sessions_of_its_clients
     assert!(!here.may_adopt_anonymous(&ann) && here.has_users_elsewhere());
     here.compare_with(&[], &[]);
     assert!(here.may_adopt_anonymous(&ann) && !here.has_users_elsewhere());
-    there.compare_with(&[], &[there.layout()]);
-    assert!(!there.accepts_anonymous_elsewhere() && !there.has_users_elsewhere());
+
+    let plain_listeners = vec!["lan".to_owned(), "guests".to_owned()];
+    let plain =
+        Access::open(AccessConfig { plain_listeners, anonymous: Anonymous::Always, ..node.config.clone() }).unwrap();
+    plain.compare_with(&[], &[there.layout()]);
+    assert!(!plain.accepts_anonymous_elsewhere() && !plain.has_users_elsewhere(), "a rolling restart changes them");
+    here.compare_with(&[], &[plain.layout()]);
+    assert!(!here.may_adopt_anonymous(&ann), "the listeners inherit the settings of their node");
 }

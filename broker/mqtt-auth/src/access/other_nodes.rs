@@ -16,9 +16,9 @@ pub type RulesBySetup = BTreeMap<String, String>;
 pub struct Layout {
     /// Keys of its [`RulesBySetup`].
     setups: BTreeSet<String>,
-    /// Names of the listeners with their own settings that accept anonymous clients.
+    /// Names of the listeners that accept anonymous clients.
     with_anonymous: BTreeSet<String>,
-    /// Names of the listeners with their own settings that have users.
+    /// Names of the listeners that have users.
     with_users: BTreeSet<String>,
     /// Whether its files had other rules than those of this node. An edit that it misses while it is down doesn't
     /// count.
@@ -61,19 +61,18 @@ impl Access {
     /// Like [`Self::rules_by_setup`], for what the other nodes remember while this one is down.
     #[must_use]
     pub fn layout(&self) -> Layout {
-        let names = |fits: fn(&Self) -> bool| {
-            self.listeners
-                .iter()
-                .filter(|it| fits(it))
-                .filter_map(|it| Some(it.listener.as_ref()?.name.clone()))
-                .collect()
-        };
+        let names =
+            |fits: fn(&Self) -> bool| self.listener_names().filter(|name| fits(self.at(name))).cloned().collect();
         Layout {
             setups: self.rules_by_setup().into_keys().collect(),
             with_anonymous: names(Self::accepts_anonymous),
             with_users: names(Self::names_clients),
             had_other_rules: false,
         }
+    }
+
+    fn listener_names(&self) -> impl Iterator<Item = &String> {
+        self.listeners.iter().filter_map(|it| Some(&it.listener.as_ref()?.name)).chain(&self.plain_listeners)
     }
 
     /// Compares this node with the other live ones, and with the `layouts` of all others, even those that are down.
@@ -84,7 +83,7 @@ impl Access {
         self.comparison.lacks_rules.store(lacks_rules, Ordering::Relaxed);
         // If both nodes have a listener, a rolling restart is changing its settings, and each node follows its own.
         let lacks = |names: fn(&Layout) -> &BTreeSet<String>| {
-            layouts.iter().flat_map(names).any(|name| self.at(name).listener.is_none())
+            layouts.iter().flat_map(names).any(|name| self.listener_names().all(|own| own != name))
         };
         self.comparison.lacks_anonymous.store(lacks(|it| &it.with_anonymous), Ordering::Relaxed);
         self.comparison.lacks_users.store(lacks(|it| &it.with_users), Ordering::Relaxed);
