@@ -69,6 +69,8 @@ impl Service {
     pub const REGIONS: Self = Self(15);
     /// `broker`: age of the oldest retained message that the called node has routed, but not stored yet.
     pub const RETAINING: Self = Self(16);
+    /// `broker`: whether members of shared subscriptions on the called node would take messages.
+    pub const MEMBERS: Self = Self(17);
 }
 
 /// Reason why a call to another node has no reply.

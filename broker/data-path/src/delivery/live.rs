@@ -12,7 +12,7 @@ mod table;
 mod target;
 
 pub use directory::{Connected, Directory, Flow};
-pub(crate) use registry::Registry;
+pub(crate) use registry::{Obstacle, Registry};
 pub(crate) use table::{LiveTable, Matching};
 pub(crate) use target::{Target, merge_overlapping};
 

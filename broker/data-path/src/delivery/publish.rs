@@ -231,8 +231,7 @@ impl Node {
         let has_queues = receivers.inboxes.first().is_some_and(|first| StreamId::split(first.incarnation).is_none());
 
         // Deliver the message to connected clients, and queue it for persistent sessions.
-        let is_last_attempt = matches!(reach, Reach::Rest(_)) && message.qos == QoS::ExactlyOnce;
-        let (receipt, second_choices) = receivers.awaited_groups().map(|it| Receipt::new(it, is_last_attempt)).unzip();
+        let (receipt, second_choices) = receivers.awaited_groups().map(Receipt::new).unzip();
         if !matches!(reach, Reach::Queues) {
             courier.to_clients(message, &mut receivers.live, path.ordered);
             courier.to_nodes(tenant, message, &mut receivers.nodes, receipt.as_ref());

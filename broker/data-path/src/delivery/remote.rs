@@ -11,6 +11,7 @@
 //! After a suspension of more than a second, a node drops and counts what it has not sent, because the publishers may
 //! have moved on.
 
+mod members;
 mod offer;
 mod receive;
 mod recount;
@@ -20,6 +21,7 @@ mod retaining;
 mod retries;
 mod unconfirmed;
 
+pub(crate) use members::Unwilling;
 pub(crate) use retaining::Unstored;
 
 use super::batch::{BatchTarget, NodeBatch};
@@ -33,7 +35,8 @@ use base_rpc::{Lane, Mesh, Service};
 use base_task::critical;
 use base_types::{ClientKey, Incarnation, Message, NodeId, NodeRun, TenantId, WallMs};
 use bytes::Bytes;
-use offer::Offer;
+use members::MembersResponder;
+use offer::{Answer, Offer};
 use parking_lot::Mutex;
 use receive::Receiver;
 use recount::Responder;
@@ -95,6 +98,7 @@ impl OtherNodes {
             is_left_out,
         });
         remote.mesh.serve(Service::LIVE, Arc::new(Receiver(Arc::downgrade(&remote))));
+        remote.mesh.serve(Service::MEMBERS, Arc::new(MembersResponder(Arc::downgrade(&remote))));
         remote.mesh.serve(Service::RECOUNT, Arc::new(Responder(Arc::downgrade(&remote))));
         remote.mesh.serve(Service::RETAINING, Arc::new(LagResponder(Arc::downgrade(&remote))));
         remote
@@ -212,7 +216,7 @@ impl OtherNodes {
     fn call(&self, node: &Arc<Node>, offer: Offer, count: u32) {
         let (node, to, bytes) = (Arc::clone(node), offer.to, offer.body.len());
         let Some(peer) = self.alive.load().get(&to).cloned() else {
-            critical("shared delivery").spawn(async move { offer.redirect(&node, None) });
+            critical("shared delivery").spawn(async move { offer.redirect(&node, Answer::NotSent) });
             return;
         };
         peer.unconfirmed.bytes.fetch_add(bytes, Ordering::Relaxed);
@@ -222,10 +226,10 @@ impl OtherNodes {
             peer.unconfirmed.bytes.fetch_sub(bytes, Ordering::Relaxed);
             match answer {
                 Ok(missed) if missed.is_empty() => {}
-                Ok(missed) => offer.redirect(&node, Some(missed)),
+                Ok(missed) => offer.redirect(&node, Answer::Missed(missed)),
                 Err(error) => {
                     debug!(%to, %error, count, "node {to} did not confirm {count} messages for its clients");
-                    offer.redirect(&node, None);
+                    offer.redirect(&node, if error.maybe_done() { Answer::Unknown } else { Answer::NotSent });
                 }
             }
         });

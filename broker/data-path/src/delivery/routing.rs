@@ -20,6 +20,7 @@ pub(crate) use shares::Shares;
 use crate::delivery::batch::BatchTarget;
 use crate::delivery::live::{LiveTable, Matching, SessionRef, Target};
 use crate::delivery::node::Node;
+use crate::delivery::remote::Unwilling;
 use crate::records::counters;
 use base_types::RetainHandling;
 use base_types::{ClientId, ClientKey, Message, NodeId, QoS, TenantId, TopicName};
@@ -53,8 +54,6 @@ pub(crate) struct Postponed {
     nodes: Vec<(NodeId, BatchTarget)>,
     /// Connected persistent sessions that have subscribed with QoS 0.
     found: Vec<InboxReceiver>,
-    /// See [`Receivers::has_backup`].
-    pub(crate) has_backup: bool,
 }
 
 impl Postponed {
@@ -74,8 +73,7 @@ impl Postponed {
     }
 
     pub(crate) fn into_receivers(self) -> Receivers {
-        let Self { live, nodes, found, has_backup } = self;
-        Receivers { live, nodes, inboxes: found, has_backup, ..Receivers::default() }
+        Receivers { live: self.live, nodes: self.nodes, inboxes: self.found, ..Receivers::default() }
     }
 }
 
@@ -100,6 +98,8 @@ pub(crate) struct Receivers {
     /// Whether a shared subscription has chosen a member without a queue on another node, and may queue the message for
     /// a persistent member if that one doesn't take it.
     has_backup: bool,
+    /// Members that shared subscriptions must not choose for the message. The caller sets them.
+    pub(crate) unwilling: Unwilling,
     is_will: bool,
     /// Receivers that [`Node::postpone`] has set aside.
     pub(crate) postponed: Postponed,
@@ -169,7 +169,7 @@ impl Receivers {
 
     /// Returns the numbers of connected clients and of other nodes, including postponed ones.
     pub(crate) fn connected(&self) -> (usize, usize) {
-        let Postponed { live, nodes, found, .. } = &self.postponed;
+        let Postponed { live, nodes, found } = &self.postponed;
         (self.live.len() + live.len() + found.len(), self.nodes.len() + nodes.len())
     }
 
@@ -315,21 +315,31 @@ impl Node {
         let subscribers = into.inboxes.len();
         let may_fail_over = into.is_will && message.qos > QoS::AtMostOnce && self.other_nodes.is_in_cluster();
         for group in &into.matches.groups {
+            let willing = into.unwilling.remove_from(group);
+            let group = willing.as_ref().unwrap_or(group);
             let picked = may_fail_over.then(|| self.pick_for_will(tenant, group, message)).flatten();
             let picked = picked.or_else(|| self.pick(tenant, group, message, live, &[]));
             if (message.qos == QoS::ExactlyOnce || may_fail_over) && !group.inboxes.is_empty() {
                 record_choice(into.members.get_or_insert_default(), picked.as_ref(), &into.inboxes[..subscribers]);
             }
-            into.has_backup |= !into.is_will
-                && message.qos > QoS::AtMostOnce
+            let has_backup = message.qos > QoS::AtMostOnce
                 && picked.as_ref().is_some_and(|picked| self.needs_answer(tenant, picked))
                 && has_queue(group);
+            into.has_backup |= has_backup && !into.is_will;
             match picked {
                 Some(Picked::Live(target)) => into.live.push(target),
                 Some(Picked::Node(node)) => into.nodes.push((node, BatchTarget::Group((*group.filter).clone()))),
                 Some(Picked::Inbox(inbox)) => {
                     let groups = Groups::of(&group.filter);
-                    into.inboxes.push(InboxReceiver { groups, ..to_receiver(inbox, message, QoS::ExactlyOnce) });
+                    let mut member = InboxReceiver { groups, ..to_receiver(inbox, message, QoS::ExactlyOnce) };
+                    // On an ordered path it would get the job through its queue, which may drop entries with QoS 0.
+                    let is_subscriber = || into.inboxes[..subscribers].iter().any(|it| it.client == member.client);
+                    if has_backup && path.ordered && !is_subscriber() {
+                        let id = ClientKey { tenant: tenant.clone(), client: member.client.clone() };
+                        self.address_directly(id, &mut member, &mut into.live, &mut into.nodes);
+                    } else {
+                        into.inboxes.push(member);
+                    }
                 }
                 None if !group.inboxes.is_empty() || live.member_count(tenant, &group.filter) > 0 => {
                     self.metrics.node().dropped.inc(counters::NOT_AUTHORIZED);
@@ -349,8 +359,9 @@ impl Node {
             live: std::mem::take(&mut into.live),
             nodes: std::mem::take(&mut into.nodes),
             found: into.inboxes.extract_if(.., waits).collect(),
-            has_backup: into.has_backup,
         };
+        // The members of such a message were asked before.
+        into.has_backup = false;
         into.postponed.count()
     }
 
@@ -452,19 +463,7 @@ impl Node {
             if path.queued && overtakes && self.is_connected(tenant, &id.client) {
                 return true;
             }
-            let (retain, identifiers) = (receiver.retain, receiver.subscription_identifiers[..].into());
-            let mut groups = std::mem::take(&mut receiver.groups);
-            if let Some(session) = self.registry.find(&id) {
-                into.live.push(Target::by_client_id(session, retain, identifiers, groups));
-            } else if let Some(run) = self.inbox.holder(&id).filter(|run| self.other_nodes.is_alive(*run)) {
-                if !groups.is_empty() && !self.inbox.records_groups() {
-                    groups.clear();
-                }
-                into.nodes.push((run.node, BatchTarget::Client { client: id.client, retain, identifiers, groups }));
-            } else {
-                self.metrics.node().dropped.inc(counters::OFFLINE);
-                self.events.dropped.add(&id, counters::OFFLINE, 1, "");
-            }
+            self.address_directly(id, receiver, &mut into.live, &mut into.nodes);
             false
         });
         if into.inboxes.is_empty() {
@@ -479,6 +478,29 @@ impl Node {
             let (before, mut places) = (into.inboxes.len(), 0..inboxes_max);
             into.inboxes.retain(|receiver| receiver.client.is_bridge() || places.next().is_some());
             self.metrics.node().dropped.add(counters::PERSISTENT_FANOUT, (before - into.inboxes.len()) as u64);
+        }
+    }
+
+    /// Sends a message with QoS 0 to the connection of a persistent session, on this node or another one.
+    fn address_directly(
+        &self,
+        id: ClientKey,
+        receiver: &mut InboxReceiver,
+        live: &mut Vec<Target>,
+        nodes: &mut Vec<(NodeId, BatchTarget)>,
+    ) {
+        let (retain, identifiers) = (receiver.retain, receiver.subscription_identifiers[..].into());
+        let mut groups = std::mem::take(&mut receiver.groups);
+        if let Some(session) = self.registry.find(&id) {
+            live.push(Target::by_client_id(session, retain, identifiers, groups));
+        } else if let Some(run) = self.inbox.holder(&id).filter(|run| self.other_nodes.is_alive(*run)) {
+            if !groups.is_empty() && !self.inbox.records_groups() {
+                groups.clear();
+            }
+            nodes.push((run.node, BatchTarget::Client { client: id.client, retain, identifiers, groups }));
+        } else {
+            self.metrics.node().dropped.inc(counters::OFFLINE);
+            self.events.dropped.add(&id, counters::OFFLINE, 1, "");
         }
     }
 }

@@ -585,7 +585,7 @@ pub(super) async fn join_and_leave(cluster: &Cluster, who: Login, id: &'static s
     until_offline(cluster, id).await;
 }
 
-async fn until_offline(cluster: &Cluster, id: &'static str) {
+pub(super) async fn until_offline(cluster: &Cluster, id: &'static str) {
     let (node, client) = (&cluster.members[0].node, ClientId::new(id).unwrap());
     until("the member is offline", || !node.is_connected(&TenantId::default(), &client)).await;
 }

@@ -97,8 +97,7 @@ impl Shard {
                 }
             }
             if let Some(deferred) = deferred {
-                // If the store itself has refused the message, it has freed the packet id.
-                let stored_id = deferred.stored_id().filter(|_| outcome.is_accepted());
+                let stored_id = deferred.retained_id();
                 let rest = match outcome.known {
                     known if !outcome.is_accepted() => {
                         self.count_dropped(counters::UNAVAILABLE, deferred.missed_by(known));

@@ -14,6 +14,7 @@ use crate::delivery::latest_connections::PublisherConnection;
 use crate::delivery::live::{SessionRef, Target};
 use crate::delivery::publish::{Courier, Publication, Reach, Refused};
 use crate::delivery::receipt::Receipt;
+use crate::delivery::remote::Unwilling;
 use crate::delivery::routing::{DeliveryPath, Receivers};
 use crate::delivery::streams::StreamRefusal;
 use crate::records::counters;
@@ -44,6 +45,8 @@ pub(super) struct Published {
     /// See [`Publication::waited`]. Messages with QoS 1 and 2 count as published when they are acknowledged, unless
     /// this process was suspended while they waited: their client has probably given up on them.
     pub(super) waited: Duration,
+    /// Members of shared subscriptions that were asked, and would not take the message.
+    pub(super) unwilling: Unwilling,
 }
 
 impl Published {
@@ -133,7 +136,10 @@ impl Shard {
     /// waits until the gate is open.
     pub(super) fn route(self: &Rc<Self>, conn: &Rc<RefCell<Conn>>, at: Moment, mut published: Vec<Published>) {
         let pass = self.pass(&conn.borrow(), at.now, at.now);
-        if pass.closed().is_some() || self.must_wait(&conn.borrow()) {
+        if pass.closed().is_some()
+            || self.must_wait(&conn.borrow())
+            || self.must_ask_members(&conn.borrow(), published.iter())
+        {
             self.wait_for_routes(conn, at.now, &mut published);
         }
         if !published.is_empty() {
@@ -234,7 +240,8 @@ impl Shard {
     /// Publishes a message of the client.
     #[inline]
     fn publish(self: &Rc<Self>, batch: &mut Batch<'_>, published: Published) {
-        let Published { op, mut message, inbound, waited, .. } = published;
+        let Published { op, mut message, inbound, waited, unwilling, .. } = published;
+        batch.receivers.unwilling = unwilling;
         if let Some(op) = op
             && batch.conn.borrow().publishing().is_some_and(|publishing| publishing.has_unanswered)
         {

@@ -1,12 +1,12 @@
 //! Tests of jobs whose first member stores nothing and doesn't take them, so that a persistent member must.
 
-use super::access_test::{BOSS, DENIED_A_JOB, join_and_leave, login, start_with_tokens};
+use super::access_test::{BOSS, DENIED_A_JOB, join_and_leave, login, start_with_tokens, until_offline};
 use crate::records::counters;
 use crate::testing::{Cluster, Device, Fate, clean, persistent, publish, until};
 use base_types::{QoS, TenantId};
 use inbox_api::FullPolicy;
 use inbox_store::Division;
-use mqtt_codec::{Connect, Packet, ReasonCode, Version};
+use mqtt_codec::{Connect, Packet, Publish, ReasonCode, Version};
 use mqtt_session::Settings;
 use std::sync::Arc;
 
@@ -44,8 +44,10 @@ impl Jobs {
         }
     }
 
+    /// Returns the number of jobs in the queue of the authorized member.
     fn queued(&self) -> u64 {
-        self.cluster.members[0].node.inbox.stats().queued_messages
+        let sessions = self.cluster.members[0].node.inbox.list(&TenantId::default(), None, 10);
+        sessions.iter().find(|session| session.inbox.client.as_str() == "allowed").unwrap().messages
     }
 }
 
@@ -70,17 +72,61 @@ async fn a_job_that_the_second_member_could_not_queue_is_not_acknowledged() {
 }
 
 #[tokio::test]
-async fn the_node_repeats_the_insert_of_a_job_whose_retry_would_look_like_a_duplicate() {
-    let mut jobs = Jobs::start(CLEAN_ON_ANOTHER_NODE, Settings::default()).await;
-    let inboxes = Arc::clone(&jobs.cluster.members[0].to_inboxes);
-    inboxes.doom("doomed", Fate::Unheard);
-    jobs.publisher.send(Packet::Publish(publish("jobs/x", "doomed", QoS::ExactlyOnce, 1))).await;
-    until("the packet id is stored", || inboxes.has_come()).await;
-    inboxes.doom("doomed", Fate::NoLeader);
-    inboxes.release().await;
-    assert!(matches!(jobs.publisher.answer().await, Some(Packet::PubRec(ack)) if !ack.reason_code.is_error()));
-    assert!(inboxes.has_come());
+async fn a_job_is_queued_together_with_its_packet_id() {
+    for (denied, retain) in DENIED.into_iter().flat_map(|it| [(it, false), (it, true)]) {
+        let mut jobs = Jobs::start(denied, Settings::default()).await;
+        let inboxes = Arc::clone(&jobs.cluster.members[0].to_inboxes);
+        inboxes.doom("unheard", Fate::Unheard);
+        let job = Publish { retain, ..publish("jobs/x", "unheard", QoS::ExactlyOnce, 1) };
+        jobs.publisher.send(Packet::Publish(job.clone())).await;
+        until("the packet id is stored", || inboxes.has_come()).await;
+        let mut moved = jobs.cluster.connect(1, login(BOSS, persistent(Version::V5, "publisher"))).await;
+        assert!(matches!(moved.publish(Publish { dup: true, ..job }).await, Some(Packet::PubRec(_))));
+        assert_eq!(jobs.queued(), 1, "{denied:?}");
+    }
+}
+
+#[tokio::test]
+async fn authorized_members_on_another_node_still_take_turns_at_jobs_with_qos_2() {
+    let cluster = Cluster::start(2).await;
+    cluster.connect(0, persistent(Version::V5, "offline")).await.subscribe(GROUP, QoS::ExactlyOnce).await;
+    until_offline(&cluster, "offline").await;
+    let mut members = Vec::new();
+    for id in ["a", "b"] {
+        let mut member = cluster.connect(1, clean(Version::V5, id)).await;
+        member.subscribe(GROUP, QoS::AtLeastOnce).await;
+        members.push(member);
+    }
+    let mut publisher = cluster.connect(0, persistent(Version::V5, "publisher")).await;
+    for packet_id in 1..=2 {
+        publisher.publish(publish("jobs/x", "job", QoS::ExactlyOnce, packet_id)).await;
+    }
+    for member in &mut members {
+        assert_eq!(member.payload().await, "job");
+    }
+}
+
+#[tokio::test]
+async fn a_retained_job_does_not_wait_in_the_queue_of_a_denied_member_with_qos_0() {
+    let mut jobs = Jobs::start(DENIED[1], Settings::default()).await;
+    // The denied member could not pass the job on.
+    jobs.cluster.members[1].to_inboxes.doom("retained", Fate::Late);
+    jobs.publisher.publish(Publish { retain: true, ..publish("jobs/x", "retained", QoS::AtLeastOnce, 1) }).await;
     assert_eq!(jobs.queued(), 1);
+}
+
+#[tokio::test]
+async fn a_member_with_qos_0_is_not_chosen_before_its_connection_has_its_session() {
+    for node in 0..2 {
+        let mut jobs = Jobs::start((node, persistent, QoS::AtMostOnce), Settings::default()).await;
+        let inboxes = Arc::clone(&jobs.cluster.members[node].to_inboxes);
+        inboxes.doom("denied", Fate::Unheard);
+        let resume = login(DENIED_A_JOB, persistent(Version::V5, "denied"));
+        let _connecting = Device::begin(jobs.cluster.members[node].at, resume).await;
+        until("the session is being resumed", || inboxes.has_come()).await;
+        assert_eq!(jobs.publish("job", QoS::AtLeastOnce, 1).await, Some(ReasonCode::Success));
+        assert_eq!(jobs.queued(), 1, "{node}");
+    }
 }
 
 #[tokio::test]
@@ -89,8 +135,10 @@ async fn a_job_is_queued_for_the_second_member_if_the_node_of_the_first_does_not
         let mut jobs = Jobs::start(*denied, Settings::default()).await;
         let [from, to] = [0, 1].map(|at| jobs.cluster.members[at].node.run.node);
         jobs.cluster.links.cut(from, to);
-        assert_eq!(jobs.publish("job", QoS::AtLeastOnce, 1).await, Some(ReasonCode::Success));
-        assert_eq!(jobs.queued(), 1, "{denied:?}");
+        for (qos, count) in [QoS::AtLeastOnce, QoS::ExactlyOnce].into_iter().zip(1..) {
+            assert_eq!(jobs.publish("job", qos, 1).await, Some(ReasonCode::Success));
+            assert_eq!(jobs.queued(), count, "{denied:?} {qos:?}");
+        }
     }
 }
 

@@ -97,7 +97,14 @@ impl Shard {
                         let is_allowed = permissions.may_publish(&message.topic, message.qos, message.retain);
                         let decided = conn.may_publish(&message);
                         let ruling = if is_allowed { decided.unwrap_or(Ruling::Allowed) } else { Ruling::Denied };
-                        let next = Published { op, message, inbound, ruling, waited: Duration::ZERO };
+                        let next = Published {
+                            op,
+                            message,
+                            inbound,
+                            ruling,
+                            waited: Duration::ZERO,
+                            unwilling: Default::default(),
+                        };
                         match decided {
                             Some(_) => published.push(next),
                             None => self.ask_first(conn, Asked::Publish(next)),

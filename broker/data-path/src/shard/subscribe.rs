@@ -501,6 +501,7 @@ impl Shard {
                 if let Some(SubscribeEntry { filter, options }) = stored {
                     conn.subscriptions.filters.insert(text.into());
                     conn.remember_options(&filter, options);
+                    self.record_member(&conn, std::iter::once(&filter));
                     has_kept = true;
                 } else {
                     conn.subscriptions.filters.remove(&*text);

@@ -1,5 +1,6 @@
 //! Delays messages until the [gate](crate::delivery::gate) is open: no condition blocks them, and there is a
-//! *confirmation* that this node knows all subscription routes.
+//! *confirmation* that this node knows all subscription routes. Jobs of shared subscriptions may also wait for the
+//! answers of members on other nodes.
 
 use super::connection::Conn;
 use super::publish::Published;
@@ -19,6 +20,7 @@ use std::collections::hash_map::Entry;
 use std::collections::{HashMap, VecDeque};
 use std::pin::pin;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
@@ -27,6 +29,8 @@ use tracing::debug;
 /// Maximum number of QoS 0 messages of a connection that wait for an overdue confirmation. Further ones are dropped.
 /// Until it is overdue, back pressure limits their number, because an idle node waits in a healthy cluster too.
 const UNROUTED_MAX: usize = 256;
+/// Maximum number of messages in one question to the members of shared subscriptions.
+const ASKED_MAX: usize = 1024;
 /// Maximum time for which DISCONNECT waits behind messages. Until it is handled, a failure would publish the will.
 const DISCONNECT_WAITS: Duration = if cfg!(test) { FRESH_WAIT } else { Duration::from_millis(250) };
 
@@ -54,9 +58,15 @@ impl Unrouted {
         self.messages.push_back((now, next));
     }
 
-    /// Removes the first messages, as long as `is_due` accepts the time of their arrival.
-    fn take_while(&mut self, now: Instant, stalls: &Stalls, is_due: impl Fn(Instant) -> bool) -> Vec<Published> {
-        let count = self.messages.iter().take_while(|(since, _)| is_due(*since)).count();
+    /// Removes up to `max` of the first messages, as long as `is_due` accepts the time of their arrival.
+    fn take_while(
+        &mut self,
+        now: Instant,
+        stalls: &Stalls,
+        max: usize,
+        is_due: impl Fn(Instant) -> bool,
+    ) -> Vec<Published> {
+        let count = self.messages.iter().take(max).take_while(|(since, _)| is_due(*since)).count();
         let timed = |(since, next): (Instant, Published)| match next.op {
             Some(_) if !stalls.has_stalled(since, now) => next,
             _ => Published { waited: now.saturating_duration_since(since), ..next },
@@ -135,6 +145,39 @@ impl Shard {
         conn.attachment.verified != self.node.confirmation.resumed() || conn.has_unrouted()
     }
 
+    /// Returns whether other nodes must be asked about their members first. This is so for jobs whose delivery may be
+    /// [deferred](super::deferred), which nothing could take back any more.
+    pub(super) fn must_ask_members<'a>(
+        &self,
+        conn: &Conn,
+        mut messages: impl Iterator<Item = &'a Published> + Clone,
+    ) -> bool {
+        let has_members =
+            |next: &Published| !self.node.members_to_ask(&conn.identity.tenant.id, &next.message).is_empty();
+        self.node.other_nodes.is_in_cluster()
+            && (conn.publishing().is_some_and(|it| it.deferred > 0)
+                || messages.clone().any(|next| next.inbound.is_some()))
+            && messages.any(has_members)
+    }
+
+    /// Asks the members for the first waiting messages, if that is necessary. Returns how many may be routed.
+    async fn ask_members(&self, conn: &RefCell<Conn>) -> usize {
+        let (tenant, jobs) = {
+            let conn = conn.borrow();
+            let waiting = conn.publishing().into_iter().flat_map(|it| &it.unrouted.messages).map(|(_, next)| next);
+            if !self.must_ask_members(&conn, waiting.clone()) {
+                return waiting.count();
+            }
+            let jobs: Vec<_> = waiting.take(ASKED_MAX).map(|next| Arc::clone(&next.message)).collect();
+            (conn.identity.tenant.id.clone(), jobs)
+        };
+        let answers = self.node.ask_members(&tenant, &jobs).await;
+        for (_, next) in conn.borrow_mut().rare().publishing.unrouted.messages.iter_mut().take(jobs.len()) {
+            next.unwilling = answers.get(&next.message.topic).cloned().unwrap_or_default();
+        }
+        jobs.len()
+    }
+
     /// Moves messages out of `published` that must wait for a confirmation: those that must not be lost, retained
     /// ones, and those that would overtake an earlier message to the same topic. All wait if the node knows that its
     /// users and rules are stale.
@@ -182,14 +225,15 @@ impl Shard {
         loop {
             let first = conn.borrow().publishing().and_then(|it| it.unrouted.since());
             let Some(first) = first else { return };
-            let fresh = self.until_fresh(&conn, first).await;
+            let ready = self.until_fresh(&conn, first).await;
+            let fresh = ready.is_some();
             let at = self.moment();
             let pass = self.pass(&conn.borrow(), at.now, first);
             let (waited, is_last) = {
                 let mut conn = conn.borrow_mut();
                 let unrouted = &mut conn.rare().publishing.unrouted;
                 let covered = |since| !fresh || pass.closed().is_none() && self.node.confirmation.covers(at.now, since);
-                let waited = unrouted.take_while(at.now, &self.node.stalls, covered);
+                let waited = unrouted.take_while(at.now, &self.node.stalls, ready.unwrap_or(usize::MAX), covered);
                 waited.iter().for_each(|next| self.node.unrouted.leave(next.message.cost()));
                 (waited, unrouted.is_empty())
             };
@@ -208,17 +252,22 @@ impl Shard {
         }
     }
 
-    /// Waits until messages that arrived at `since` may be routed. Returns false after [`FRESH_WAIT`].
-    async fn until_fresh(&self, conn: &RefCell<Conn>, since: Instant) -> bool {
+    /// Waits until messages that arrived at `since` may be routed. Returns the maximum number to route, or `None` after
+    /// [`FRESH_WAIT`].
+    async fn until_fresh(&self, conn: &RefCell<Conn>, since: Instant) -> Option<usize> {
         let mut fresh = pin!(timeout(FRESH_WAIT, async {
             self.node.until_open(Entrance::Mqtt, since).await;
+            let ready = self.ask_members(conn).await;
+            // The confirmation may have expired while a node did not answer.
+            self.node.until_open(Entrance::Mqtt, since).await;
             self.ask_owner(conn).await;
+            ready
         }));
         if let Ok(fresh) = timeout(DISCONNECT_WAITS, &mut fresh).await {
-            return fresh.is_ok();
+            return fresh.ok();
         }
         conn.borrow_mut().allow_disconnect();
-        fresh.await.is_ok()
+        fresh.await.ok()
     }
 
     fn route_waited(

@@ -48,6 +48,10 @@ impl Group {
         self.members.iter().map(|member| &member.subscriber)
     }
 
+    pub(super) fn has_member_for(&self, message: &Message, access: &Access) -> bool {
+        self.members.iter().any(|member| member.rights.may_receive(message, access))
+    }
+
     /// Chooses the member that gets a message, among those whom the access rules allow to receive it.
     pub(super) fn pick(
         &self,

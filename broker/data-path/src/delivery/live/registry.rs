@@ -35,6 +35,14 @@ struct Claim {
     rights: Option<Arc<MemberRights>>,
 }
 
+/// Reason why a member doesn't take a message directly.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Obstacle {
+    /// It has no connection, or that has not resumed its session yet.
+    Offline,
+    Denied,
+}
+
 /// Error: a client of another user is connected with this client id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct OtherUser;
@@ -76,10 +84,11 @@ impl Registry {
         }
     }
 
-    /// Returns whether a member is connected to this node with a login that may not receive a message.
-    pub(crate) fn is_denied(&self, id: &ClientKey, message: &Message, access: &Access) -> bool {
-        let rights = self.sessions.read().get(id).and_then(|claim| claim.rights.clone());
-        rights.is_some_and(|rights| !rights.may_receive(message, access))
+    /// Returns why the connection of a persistent member to this node can't take a message, or `None` if it can.
+    pub(crate) fn obstacle(&self, id: &ClientKey, message: &Message, access: &Access) -> Option<Obstacle> {
+        let rights = self.sessions.read().get(id).filter(|claim| claim.is_open).and_then(|claim| claim.rights.clone());
+        let Some(rights) = rights else { return Some(Obstacle::Offline) };
+        (!rights.may_receive(message, access)).then_some(Obstacle::Denied)
     }
 
     /// Records that a connection has ended, although it keeps its client id until [`Self::release`].

@@ -324,6 +324,17 @@ impl LiveTable {
         self.tenants.get(tenant)?.groups.get(shared)?.pick(shared.mode, message, access, &self.ordered)
     }
 
+    /// Returns whether [`Self::pick`] would find a member, without taking a turn.
+    pub(crate) fn has_member_for(
+        &self,
+        tenant: &TenantId,
+        shared: &SharedFilter,
+        message: &Message,
+        access: &Access,
+    ) -> bool {
+        self.tenants.get(tenant).and_then(|t| t.groups.get(shared)).is_some_and(|g| g.has_member_for(message, access))
+    }
+
     /// Returns how many members of a shared subscription are in this table.
     pub(crate) fn member_count(&self, tenant: &TenantId, shared: &SharedFilter) -> usize {
         self.tenants.get(tenant).and_then(|t| t.groups.get(shared)).map_or(0, |g| g.members.len())

@@ -8,7 +8,7 @@ use crate::delivery::receipt::Receipt;
 use crate::delivery::routing::{Denials, Search};
 use crate::records::counters;
 use base_types::wire::Reader;
-use base_types::{ClientKey, NodeId};
+use base_types::{ClientKey, NodeId, QoS};
 use bytes::Bytes;
 use smallvec::SmallVec;
 use std::sync::Arc;
@@ -18,6 +18,15 @@ const TRIES: usize = 4;
 /// Flag in a position: the persistent session for which the message was meant is not connected to the node. Release
 /// 0.3.0 never gets it, because it asks only about clean sessions.
 pub(super) const IS_OFFLINE: u64 = 1 << 32;
+
+/// Outcome of an [`Offer`].
+pub(super) enum Answer {
+    /// Positions of the messages that the node has not delivered.
+    Missed(Bytes),
+    /// The node has certainly delivered nothing.
+    NotSent,
+    Unknown,
+}
 
 /// Sent batch whose answer is awaited.
 pub(super) struct Offer {
@@ -32,11 +41,12 @@ pub(super) struct Offer {
 impl Offer {
     /// Handles the messages that the answer lists, or all of them if there was no answer. Sends those for a shared
     /// subscription to another member, and counts the others as lost.
-    pub(super) fn redirect(self, node: &Arc<Node>, answer: Option<Bytes>) {
+    pub(super) fn redirect(self, node: &Arc<Node>, answer: Answer) {
         let Self { to, body, receipts, mut tried } = self;
         let Ok(batch) = BatchReader::new(body) else { return };
-        let is_answered = answer.is_some();
-        let mut answer = Reader::new(answer.unwrap_or_default());
+        let (is_answered, may_have_delivered) =
+            (matches!(answer, Answer::Missed(_)), matches!(answer, Answer::Unknown));
+        let mut answer = Reader::new(if let Answer::Missed(positions) = answer { positions } else { Bytes::new() });
         let mut missed = std::iter::from_fn(|| answer.varint().ok()).peekable();
         let mut receipts = receipts.into_iter().peekable();
         tried.push(to);
@@ -57,7 +67,10 @@ impl Offer {
                     let is_denied = is_answered && !Denials::of(&message).is_empty();
                     (usize::from(!is_taken), if is_denied { counters::NOT_AUTHORIZED } else { counters::NODE_AWAY })
                 }
-                BatchTarget::Client { client, groups, .. } if may_go_on && !groups.is_empty() => {
+                // Only QoS 1 allows a second copy of what a persistent session may have got.
+                BatchTarget::Client { client, groups, .. }
+                    if may_go_on && !groups.is_empty() && (!may_have_delivered || message.qos == QoS::AtLeastOnce) =>
+                {
                     // The answer says nothing about the clean sessions of that node.
                     let search = Search { tried: &tried[..tried.len() - usize::from(is_answered)], ..search };
                     let id = ClientKey { tenant, client };

@@ -3,7 +3,7 @@
 use super::OtherNodes;
 use super::offer::IS_OFFLINE;
 use crate::delivery::batch::{BatchMessage, BatchReader, BatchTarget};
-use crate::delivery::live::{Matching, Target};
+use crate::delivery::live::{Matching, Obstacle, Target};
 use crate::delivery::mailbox::{Authorize, ShardCommand, ShardHandle};
 use crate::delivery::node::Node;
 use crate::records::counters;
@@ -95,13 +95,13 @@ impl OtherNodes {
                     }
                     continue;
                 }
-                if is_shared && let BatchTarget::Client { client, .. } = &batch_target {
-                    let id = ClientKey { tenant: tenant.clone(), client: client.clone() };
-                    let is_offline = !node.registry.is_open(&id);
-                    if is_offline || node.registry.is_denied(&id, &message, &node.access) {
-                        put_varint(&mut delivered.answer, if is_offline { at | IS_OFFLINE } else { at });
-                        continue;
-                    }
+                if is_shared
+                    && let BatchTarget::Client { client, .. } = &batch_target
+                    && let id = (ClientKey { tenant: tenant.clone(), client: client.clone() })
+                    && let Some(obstacle) = node.registry.obstacle(&id, &message, &node.access)
+                {
+                    put_varint(&mut delivered.answer, if obstacle == Obstacle::Offline { at | IS_OFFLINE } else { at });
+                    continue;
                 }
                 // The clean members of a shared subscription get its messages in any order.
                 let is_late = !matches!(batch_target, BatchTarget::Group(_))

@@ -115,14 +115,16 @@ impl Node {
             && !self.is_session_banned(tenant, &member.client, member.incarnation)
             && !self.is_revoked_member(tenant, member, shared)
             && self.may_receive(tenant, &member.client, member.incarnation, &message.topic)
-            && !self.is_denied_here(tenant, member, message)
+            && !self.is_hindered_here(tenant, member, message)
     }
 
-    /// Returns whether a member would get a message without its queue, over a connection to this node that may not
-    /// receive it. No queue would keep the message for the next member.
-    fn is_denied_here(&self, tenant: &TenantId, member: &InboxMatch, message: &Message) -> bool {
-        let id = || ClientKey { tenant: tenant.clone(), client: member.client.clone() };
-        member.options.qos.min(message.qos) == QoS::AtMostOnce && self.registry.is_denied(&id(), message, &self.access)
+    /// Returns whether a member would get a message without its queue, over a connection to this node that can't
+    /// take it. No queue would keep the message for the next member.
+    fn is_hindered_here(&self, tenant: &TenantId, member: &InboxMatch, message: &Message) -> bool {
+        member.options.qos.min(message.qos) == QoS::AtMostOnce && {
+            let id = ClientKey { tenant: tenant.clone(), client: member.client.clone() };
+            self.registry.find(&id).is_some() && self.registry.obstacle(&id, message, &self.access).is_some()
+        }
     }
 
     /// Returns whether only another node can tell if the chosen member takes a job, and no queue has it meanwhile.
