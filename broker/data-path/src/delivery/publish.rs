@@ -145,7 +145,7 @@ impl Courier for AtOnce<'_> {
         receipt: Option<&Receipt>,
     ) {
         for (node, target) in nodes.drain(..) {
-            self.0.send_to_node(node, tenant, &target, message, Search { tried: &[], receipt });
+            self.0.send_to_node(node, tenant, &target, message, Search { receipt, ..Search::default() });
         }
     }
 }

@@ -186,16 +186,20 @@ impl OtherNodes {
         drop(self.mesh.call(node, Lane::Data, Service::LIVE, Bytes::new(), DEADLINE).await);
     }
 
-    /// Sends a batch to another node, and empties the batch. The nodes in `tried` had no member for its messages. Needs
+    /// Sends a batch to another node, and empties the batch. `search` is that of its only message, if any. Needs
     /// a tokio runtime in the thread of the caller.
-    pub(crate) fn send(&self, node: &Arc<Node>, to: NodeId, batch: &mut NodeBatch, tried: &[NodeId]) {
+    pub(crate) fn send(&self, node: &Arc<Node>, to: NodeId, batch: &mut NodeBatch, search: Search<'_>) {
         let (needs_answer, topics) = (batch.needs_answer(), batch.take_topics());
         let receipts = std::mem::take(&mut batch.receipts);
         let (body, count) = batch.take(node.access_changes());
         let (bytes, peer) = (body.len(), self.alive.load().get(&to).cloned());
         let (bytes, count) = if needs_answer {
             // The answer confirms these bytes and messages.
-            self.call(node, Offer { to, body, receipts, tried: tried.into() }, count);
+            self.call(
+                node,
+                Offer { to, body, receipts, tried: search.tried.into(), silent: search.silent.into() },
+                count,
+            );
             (0, 0)
         } else if peer.is_none() {
             return node.metrics.node().dropped.add(counters::NODE_AWAY, u64::from(count));
@@ -249,6 +253,6 @@ impl Node {
         let mut batch = NodeBatch::default();
         let at = batch.push(tenant, self.tenants.generation(tenant), target, message, None);
         batch.attach(at, target, search.receipt);
-        self.other_nodes.send(self, to, &mut batch, search.tried);
+        self.other_nodes.send(self, to, &mut batch, search);
     }
 }

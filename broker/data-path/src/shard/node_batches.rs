@@ -6,6 +6,7 @@ use crate::delivery::latest_connections::PublisherConnection;
 use crate::delivery::mailbox::ShardCommand;
 use crate::delivery::receipt::Receipt;
 use crate::delivery::remote::NODE_BATCH_BYTES;
+use crate::delivery::routing::Search;
 use crate::records::counters;
 use base_types::{Message, NodeId, TenantId};
 use std::cell::{Cell, RefCell};
@@ -131,7 +132,7 @@ impl Shard {
             if is_late {
                 self.count_dropped(counters::NODE_AWAY, batch.take(0).1.into());
             } else {
-                self.node.other_nodes.send(&self.node, *node, batch, &[]);
+                self.node.other_nodes.send(&self.node, *node, batch, Search::default());
             }
         }
     }

@@ -197,3 +197,36 @@ async fn a_job_that_all_members_are_denied_counts_as_not_authorized() {
     until("the job is counted", || dropped(counters::NOT_AUTHORIZED) == 1).await;
     assert_eq!(dropped(counters::NODE_AWAY) + dropped(counters::OFFLINE), 0);
 }
+
+#[tokio::test]
+async fn a_node_that_does_not_answer_counts_once_however_many_members_it_has() {
+    let mut jobs = Jobs::start(DENIED[1], Settings::default()).await;
+    let mut members = Vec::new();
+    for id in ["a", "b", "c", "d", "e"] {
+        let mut member = jobs.cluster.connect(1, login(DENIED_A_JOB, persistent(Version::V5, id))).await;
+        member.subscribe(GROUP, QoS::AtMostOnce).await;
+        members.push(member);
+    }
+    let [from, to] = [0, 1].map(|at| jobs.cluster.members[at].node.run.node);
+    jobs.cluster.links.cut(from, to);
+    assert_eq!(jobs.publish("job", QoS::AtLeastOnce, 1).await, Some(ReasonCode::Success));
+    assert_eq!(jobs.queued(), 1);
+}
+
+#[tokio::test]
+async fn a_deferred_job_goes_to_another_member_if_the_chosen_one_has_disconnected() {
+    let cluster = Cluster::start(2).await;
+    cluster.connect(0, persistent(Version::V5, "stored")).await.subscribe(GROUP, QoS::ExactlyOnce).await;
+    until_offline(&cluster, "stored").await;
+    let mut leaving = cluster.connect(1, persistent(Version::V5, "leaving")).await;
+    leaving.subscribe(GROUP, QoS::AtMostOnce).await;
+    let mut publisher = cluster.connect(0, persistent(Version::V5, "publisher")).await;
+    let member = &cluster.members[0];
+    member.to_inboxes.doom("deferred", Fate::Unheard);
+    publisher.send(Packet::Publish(publish("jobs/x", "deferred", QoS::ExactlyOnce, 1))).await;
+    until("the member is chosen", || member.to_inboxes.has_come()).await;
+    drop(leaving);
+    until_offline(&cluster, "leaving").await;
+    member.to_inboxes.release().await;
+    until("the job is queued", || member.node.inbox.stats().queued_messages == 1).await;
+}

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use smallvec::SmallVec;
 use std::sync::Arc;
 
-/// Number of nodes to which a message for a shared subscription is sent before a missing answer drops it.
+/// Number of missing answers that drop a message of a shared subscription.
 const TRIES: usize = 4;
 /// Flag in a position: the persistent session for which the message was meant is not connected to the node. Release
 /// 0.3.0 never gets it, because it asks only about clean sessions.
@@ -36,13 +36,15 @@ pub(super) struct Offer {
     pub(super) receipts: Vec<(u32, Receipt)>,
     /// See [`Search::tried`].
     pub(super) tried: SmallVec<[NodeId; TRIES]>,
+    /// See [`Search::silent`].
+    pub(super) silent: SmallVec<[NodeId; TRIES]>,
 }
 
 impl Offer {
     /// Handles the messages that the answer lists, or all of them if there was no answer. Sends those for a shared
     /// subscription to another member, and counts the others as lost.
     pub(super) fn redirect(self, node: &Arc<Node>, answer: Answer) {
-        let Self { to, body, receipts, mut tried } = self;
+        let Self { to, body, receipts, mut tried, mut silent } = self;
         let Ok(batch) = BatchReader::new(body) else { return };
         let (is_answered, may_have_delivered) =
             (matches!(answer, Answer::Missed(_)), matches!(answer, Answer::Unknown));
@@ -50,8 +52,8 @@ impl Offer {
         let mut missed = std::iter::from_fn(|| answer.varint().ok()).peekable();
         let mut receipts = receipts.into_iter().peekable();
         tried.push(to);
-        // A node that has answered did not deliver the message, so the next attempt can't duplicate it.
-        let may_go_on = is_answered || tried.len() < TRIES;
+        silent.extend((!is_answered).then_some(to));
+        let may_go_on = silent.len() < TRIES;
         for (at, record) in (0_u32..).zip(batch) {
             let Ok(BatchMessage { tenant, generation, target, message, .. }) = record else { break };
             let receipt = receipts.next_if(|(position, _)| *position == at).map(|(_, receipt)| receipt);
@@ -59,7 +61,7 @@ impl Offer {
             if is_answered && miss.is_none() {
                 continue;
             }
-            let search = Search { tried: &tried, receipt: receipt.as_ref() };
+            let search = Search { tried: &tried, silent: &silent, receipt: receipt.as_ref() };
             let (lost, cause) = match target {
                 BatchTarget::Group(shared) if may_go_on => {
                     let message = Arc::new(message);

@@ -71,7 +71,7 @@ impl Node {
     ) -> Result<bool, InboxError> {
         let Some(group) = self.find_group(tenant, group, message) else { return Ok(false) };
         for _ in 0..TRIES {
-            let member = match self.pick_member(tenant, &group, message, &[]) {
+            let member = match self.pick_member(tenant, &group, message, Search::default()) {
                 _ if !self.routes_belong_to(tenant, generation) => return Err(InboxError::Unknown),
                 Some(Picked::Inbox(member)) => member,
                 Some(other) => return Ok(self.deliver_to_member(other, tenant, &group, message, Search::default())),

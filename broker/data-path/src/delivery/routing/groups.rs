@@ -4,7 +4,7 @@
 use crate::delivery::live::{LiveTable, Target};
 use crate::delivery::node::Node;
 use crate::delivery::routing::denials::{Denials, publisher_of};
-use crate::delivery::routing::{queued_qos, to_receiver};
+use crate::delivery::routing::{Search, queued_qos, to_receiver};
 use base_types::{ClientId, ClientKey, Message, NodeId, NodeRun, QoS, SharedFilter, SharedMode, TenantId};
 use dist_worker::api::{GroupMatch, InboxMatch, Matches};
 use inbox_api::{GroupId, Groups, InboxReceiver};
@@ -199,21 +199,21 @@ impl Node {
     }
 
     /// Chooses another member of a shared subscription for a message that could not be delivered to the member chosen
-    /// before. Nodes in `tried` are left out.
+    /// before.
     pub(crate) fn pick_member(
         &self,
         tenant: &TenantId,
         shared: &SharedFilter,
         message: &Message,
-        tried: &[NodeId],
+        search: Search<'_>,
     ) -> Option<Picked> {
         let denials = Denials::of(message);
-        let picked = self.pick_except(tenant, shared, message, tried, &denials);
-        if picked.is_some() || denials.is_empty() || !tried.is_empty() {
+        let picked = self.pick_except(tenant, shared, message, search, &denials);
+        if picked.is_some() || denials.is_empty() || !search.tried.is_empty() {
             return picked;
         }
         // The member that had the message is gone, and those that were denied it earlier may have new rules by now.
-        self.pick_except(tenant, shared, message, tried, &Denials::default())
+        self.pick_except(tenant, shared, message, search, &Denials::default())
     }
 
     /// Like [`Self::pick`], without the sessions in `denials` and those that can't queue the message.
@@ -222,19 +222,24 @@ impl Node {
         tenant: &TenantId,
         shared: &SharedFilter,
         message: &Message,
-        tried: &[NodeId],
+        search: Search<'_>,
         denials: &Denials,
     ) -> Option<Picked> {
         let mut matches = Matches::default();
         self.dist.matches(tenant, &message.topic, &mut matches);
         let group = matches.groups.iter().find(|group| *group.filter == *shared)?;
+        let is_reachable = |client: &ClientId| {
+            let holder = || self.inbox.holder(&ClientKey { tenant: tenant.clone(), client: client.clone() });
+            self.is_connected(tenant, client)
+                && search.silent.iter().all(|node| holder().is_none_or(|run| run.node != *node))
+        };
         let is_candidate = |it: &&InboxMatch| {
             self.may_be_member(tenant, it)
-                && (it.options.qos > QoS::AtMostOnce || self.is_connected(tenant, &it.client))
+                && (it.options.qos > QoS::AtMostOnce || is_reachable(&it.client))
                 && !denials.contains(&it.client, it.incarnation)
         };
         let inboxes = group.inboxes.iter().filter(is_candidate).cloned().collect();
-        self.pick(tenant, &GroupMatch { inboxes, ..group.clone() }, message, &self.live_read(), tried)
+        self.pick(tenant, &GroupMatch { inboxes, ..group.clone() }, message, &self.live_read(), search.tried)
     }
 }
 

@@ -91,8 +91,10 @@ impl Handover {
         let Self { giver: (ClientKey { tenant, .. }, _), message, .. } = self;
         let group = node.find_group(tenant, self.group, message)?;
         let picked = match self.candidates {
-            Candidates::All => Some(node.pick_member(tenant, &group, message, &[])?),
-            Candidates::NotDenied => Some(node.pick_except(tenant, &group, message, &[], &Denials::of(message))?),
+            Candidates::All => Some(node.pick_member(tenant, &group, message, Search::default())?),
+            Candidates::NotDenied => {
+                Some(node.pick_except(tenant, &group, message, Search::default(), &Denials::of(message))?)
+            }
             Candidates::Nobody => None,
         };
         // The check follows the choice, because the routes may belong to the next tenant with this name by now.

@@ -15,6 +15,8 @@ use std::sync::Arc;
 pub(crate) struct Search<'a> {
     /// Nodes that had no clean session for the message, or did not answer.
     pub(crate) tried: &'a [NodeId],
+    /// Nodes that did not answer. Their persistent members are chosen only if a queue gets the message.
+    pub(crate) silent: &'a [NodeId],
     /// Set while the acknowledgement of the message waits for the search.
     pub(crate) receipt: Option<&'a Receipt>,
 }
@@ -29,7 +31,7 @@ impl Node {
         message: &Arc<Message>,
         search: Search<'_>,
     ) -> bool {
-        let picked = self.pick_member(tenant, shared, message, search.tried);
+        let picked = self.pick_member(tenant, shared, message, search);
         picked.is_some_and(|picked| {
             self.is_of_generation(&picked, tenant, generation, search)
                 && self.deliver_to_member(picked, tenant, shared, message, search)
@@ -51,7 +53,7 @@ impl Node {
         let routed = || group.inboxes.iter().find(|it| it.client == *client && self.may_be_member(tenant, it));
         let incarnation = incarnation.or_else(|| routed().map(|it| it.incarnation)).unwrap_or_default();
         let Some(message) = with_denial(message, client, incarnation) else { return false };
-        let picked = self.pick_except(tenant, &group.filter, &message, search.tried, &Denials::of(&message));
+        let picked = self.pick_except(tenant, &group.filter, &message, search, &Denials::of(&message));
         picked.is_some_and(|picked| {
             self.is_of_generation(&picked, tenant, generation, search)
                 && self.deliver_to_member(picked, tenant, &group.filter, &Arc::new(message), search)
