@@ -230,3 +230,21 @@ async fn a_deferred_job_goes_to_another_member_if_the_chosen_one_has_disconnecte
     member.to_inboxes.release().await;
     until("the job is queued", || member.node.inbox.stats().queued_messages == 1).await;
 }
+
+#[tokio::test]
+async fn a_job_with_qos_0_is_not_repeated_if_only_the_answer_is_lost() {
+    let cluster = Cluster::start(2).await;
+    let mut members = Vec::new();
+    for (node, id) in [(0, "near"), (1, "far")] {
+        let mut member = cluster.connect(node, clean(Version::V5, id)).await;
+        member.subscribe(GROUP, QoS::AtLeastOnce).await;
+        members.push(member);
+    }
+    let mut publisher = cluster.connect(0, clean(Version::V5, "publisher")).await;
+    let [here, there] = [0, 1].map(|at| &cluster.members[at].node);
+    cluster.links.cut(there.run.node, here.run.node);
+    let jobs = ["1", "2"].map(|job| Packet::Publish(publish("jobs/x", job, QoS::AtMostOnce, 0)));
+    publisher.send_together(jobs).await;
+    until("the job counts as lost", || here.metrics.node().dropped.get(counters::NODE_AWAY) == 1).await;
+    assert_eq!([members[0].payload().await, members[1].payload().await], ["1", "2"]);
+}

@@ -63,7 +63,7 @@ impl Offer {
             }
             let search = Search { tried: &tried, silent: &silent, receipt: receipt.as_ref() };
             let (lost, cause) = match target {
-                BatchTarget::Group(shared) if may_go_on => {
+                BatchTarget::Group(shared) if may_go_on && (!may_have_delivered || message.qos > QoS::AtMostOnce) => {
                     let message = Arc::new(message);
                     let is_taken = node.deliver_to_group(&tenant, generation, &shared, &message, search);
                     let is_denied = is_answered && !Denials::of(&message).is_empty();
