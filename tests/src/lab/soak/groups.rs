@@ -155,6 +155,26 @@ impl Group {
         })
     }
 
+    /// Sends the same jobs each time from a persistent session, and never releases their packet ids. Waits for the first
+    /// acknowledgement, or for all if it is the `retry`.
+    fn stored_burst(&self, mqtt: SocketAddr, retry: bool) -> io::Result<()> {
+        const COUNT: u16 = 150;
+        let (mut publisher, mut packets) = (self.connect_publisher(mqtt, "publisher")?, Vec::new());
+        publisher.be_silent();
+        for packet_id in 1..=COUNT {
+            let job = packet_id.to_string();
+            let (topic, payload) = (TOPIC.as_bytes(), job.as_bytes());
+            let publish = wire::Publish { dup: retry, qos: 2, retain: false, packet_id, topic, payload };
+            wire::publish(&mut packets, Level::V4, &publish);
+        }
+        publisher.send(&packets)?;
+        publisher.wait("a PUBREC", |incoming| {
+            let Incoming::Ack(AckKind::PubRec, packet_id, _) = *incoming else { return None };
+            self.tally().acknowledged.push(packet_id.to_string());
+            (!retry || packet_id == COUNT).then_some(())
+        })
+    }
+
     /// Lets a new member join, and disconnect during a burst. Its session stays.
     fn disconnect_in_burst(&self, mqtt: SocketAddr, id: &str) -> io::Result<()> {
         let mut member = login(mqtt, &self.tenant, Connect { clean: true, ..Connect::persistent(Level::V5, id) })?;
@@ -453,9 +473,10 @@ fn cut_power_while_passing(site: &mut Site<'_>, group: &Group) -> io::Result<()>
     site.strike(FaultKind::PowerCut, node, Duration::from_secs(1))
 }
 
-/// Kills the node of a publisher as soon as it has acknowledged a burst. The only connected members are denied the
-/// jobs, and have no queue for them, so the offline worker must have them all by then.
+/// Kills the node of a publisher as soon as it has acknowledged a burst, or amid a burst that the publisher then repeats.
+/// The only connected members are denied the jobs, and have no queue for them, so the offline worker must get them all.
 pub(super) fn deny_before_crash(site: &mut Site<'_>) -> io::Result<()> {
+    let is_retried = site.step.is("jobs", "retried");
     let group = site.without_fault(|site| {
         let (group, nodes) = (Group::open(site)?, site.draw_members(2));
         let [here, there] = [nodes[0], nodes[nodes.len() - 1]].map(|node| site.cluster.mqtt(node));
@@ -467,10 +488,14 @@ pub(super) fn deny_before_crash(site: &mut Site<'_>) -> io::Result<()> {
         })?;
         site.pass(TAKES_EFFECT)?;
         // `Site::retry` would return too late for the crash. An election may end the burst early.
-        site.until(TIMEOUT, |_| Ok(group.burst(here, 100, || Ok(())).err().map(|error| error.to_string())))?;
+        let send = || if is_retried { group.stored_burst(here, false) } else { group.burst(here, 100, || Ok(())) };
+        site.until(TIMEOUT, |_| Ok(send().err().map(|error| error.to_string())))?;
         site.strike(FaultKind::Kill, nodes[0], site.tolerable(Duration::from_secs(5)))?;
         site.end_fault().map(|()| group)
     })?;
+    if is_retried {
+        group.retry(site, |group, mqtt, _| group.stored_burst(mqtt, true))?;
+    }
     group.collect(site, &[WORKER], |_, _| Ok(Vec::new()))
 }
 

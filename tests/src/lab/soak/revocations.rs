@@ -423,7 +423,7 @@ pub(super) fn deny_worker(site: &mut Site<'_>) -> io::Result<()> {
     if site.step.is("jobs", "at-renewal") {
         return super::groups::deny_at_renewal(site);
     }
-    if site.step.is("jobs", "before-crash") {
+    if matches!(site.step.get("jobs"), "before-crash" | "retried") {
         return super::groups::deny_before_crash(site);
     }
     if matches!(site.step.get("jobs"), "queued" | "in-power-cut") {
