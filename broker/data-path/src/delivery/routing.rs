@@ -315,10 +315,10 @@ impl Node {
         let subscribers = into.inboxes.len();
         let may_fail_over = into.is_will && message.qos > QoS::AtMostOnce && self.other_nodes.is_in_cluster();
         for group in &into.matches.groups {
-            let willing = into.unwilling.remove_from(group);
-            let group = willing.as_ref().unwrap_or(group);
+            let willing = into.unwilling.remove_from(group).and_then(|it| self.pick(tenant, &it, message, live, &[]));
             let picked = may_fail_over.then(|| self.pick_for_will(tenant, group, message)).flatten();
-            let picked = picked.or_else(|| self.pick(tenant, group, message, live, &[]));
+            // Without another member, one whose node has not answered in time may still take the message.
+            let picked = picked.or(willing).or_else(|| self.pick(tenant, group, message, live, &[]));
             if (message.qos == QoS::ExactlyOnce || may_fail_over) && !group.inboxes.is_empty() {
                 record_choice(into.members.get_or_insert_default(), picked.as_ref(), &into.inboxes[..subscribers]);
             }
