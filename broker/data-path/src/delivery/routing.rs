@@ -332,9 +332,9 @@ impl Node {
                 Some(Picked::Inbox(inbox)) => {
                     let groups = Groups::of(&group.filter);
                     let mut member = InboxReceiver { groups, ..to_receiver(inbox, message, QoS::ExactlyOnce) };
-                    // Its node must get the job and answer, even if the path is ordered or the delivery is deferred.
+                    // Its node must get the job and answer, even if the member has left when a deferral ends.
                     let is_subscriber = || into.inboxes[..subscribers].iter().any(|it| it.client == member.client);
-                    if has_backup && !is_subscriber() {
+                    if has_backup && !path.ordered && !is_subscriber() {
                         let id = ClientKey { tenant: tenant.clone(), client: member.client.clone() };
                         self.address_directly(id, &mut member, &mut into.live, &mut into.nodes);
                     } else {

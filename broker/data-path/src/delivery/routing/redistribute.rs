@@ -118,7 +118,9 @@ impl Member {
         let count = groups.ids().len();
         let (mut passing, mut lost) = (Passing::new(entry.seq), count.max(1) as u64);
         let (has_ended, may_be_sent) = (matches!(self.giver, Giver::Ended(_)), entry.may_be_sent(sent_upto));
-        let candidates = match entry.qos {
+        // If the member has subscribed with QoS 0, the next one may still get the message with its own QoS.
+        let qos = if has_ended && entry.qos == QoS::AtMostOnce { message.qos } else { entry.qos };
+        let candidates = match qos {
             _ if message.is_expired(node.clock.wall()) => return (passing, lost),
             QoS::AtMostOnce if has_ended => return (passing, lost),
             // A message with QoS 2 that may have been sent must not go to another client [MQTT-4.8.2-5]. But the last
