@@ -211,7 +211,7 @@ impl Node {
             self.trace_receivers(tenant, message, receivers, count);
         }
         // A retained message has an ordered path, unless the disk was full when the path was chosen.
-        let needs_disk = message.retain || receivers.may_be_queued() && self.disk.refuses();
+        let needs_disk = message.retain || !receivers.inboxes.is_empty() && self.disk.refuses();
         if needs_disk && !path.ordered && !matches!(reach, Reach::Rest(_)) {
             if message.qos > QoS::AtMostOnce {
                 receivers.postponed = Postponed::default();

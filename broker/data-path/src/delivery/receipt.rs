@@ -4,6 +4,7 @@
 //! persistent session, whose queue must have the job before the publisher gets its acknowledgement.
 
 use crate::delivery::node::Node;
+use crate::delivery::publish::Refused;
 use crate::records::counters;
 use inbox_api::{InboxError, InboxFuture, Insert, InsertOutcome};
 use std::future::ready;
@@ -40,10 +41,11 @@ impl Receipt {
 impl Node {
     /// Queues a job for a member that was not the first choice. Counts a failure unless the publisher learns of it.
     pub(super) fn queue_with_receipt(self: &Arc<Self>, insert: Insert, receipt: Option<&Receipt>) {
-        let (node, queued) = (Arc::clone(self), self.queue(insert));
         if let Some(place) = receipt.and_then(|receipt| receipt.0.try_reserve().ok()) {
-            return place.send(queued);
+            let refusal = || ready(Err(InboxError::NoSpace { cause: Refused::DiskFull.to_string() }));
+            return place.send(if self.disk.refuses() { Box::pin(refusal()) } else { self.queue(insert) });
         }
+        let (node, queued) = (Arc::clone(self), self.queue(insert));
         base_task::critical("shared delivery").spawn(async move {
             if queued.await.is_err() {
                 node.metrics.node().dropped.inc(counters::UNAVAILABLE);
