@@ -388,7 +388,7 @@ impl Provider for Named {
 pub(super) type Login = (Option<&'static str>, Option<&'static str>);
 
 const ANONYMOUS: Login = (None, None);
-const ANN: Login = (Some("ann"), None);
+pub(super) const ANN: Login = (Some("ann"), None);
 pub(super) const BOSS: Login = (Some("boss"), None);
 const ANN_WITH_TOKEN: Login = (Some("ann"), Some("rules: [{allow: all, topics: '#'}]"));
 pub(super) const DENIED_A_JOB: Login =

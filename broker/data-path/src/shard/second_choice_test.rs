@@ -1,6 +1,6 @@
 //! Tests of jobs whose first member stores nothing and doesn't take them, so that a persistent member must.
 
-use super::access_test::{BOSS, DENIED_A_JOB, join_and_leave, login, start_with_tokens, until_offline};
+use super::access_test::{ANN, BOSS, DENIED_A_JOB, join_and_leave, login, start_with_tokens, until_offline};
 use crate::records::counters;
 use crate::testing::{Cluster, Device, Fate, clean, persistent, publish, until};
 use base_types::{QoS, TenantId};
@@ -107,12 +107,44 @@ async fn authorized_members_on_another_node_still_take_turns_at_jobs_with_qos_2(
 }
 
 #[tokio::test]
-async fn a_retained_job_does_not_wait_in_the_queue_of_a_denied_member_with_qos_0() {
+async fn a_job_that_waits_at_qos_0_is_passed_on_when_its_session_ends() {
     let mut jobs = Jobs::start(DENIED[1], Settings::default()).await;
-    // The denied member could not pass the job on.
-    jobs.cluster.members[1].to_inboxes.doom("retained", Fate::Late);
+    // A retained job takes the queue of the denied member, which can't pass it on.
+    let inboxes = Arc::clone(&jobs.cluster.members[1].to_inboxes);
+    inboxes.doom("retained", Fate::Late);
     jobs.publisher.publish(Publish { retain: true, ..publish("jobs/x", "retained", QoS::AtLeastOnce, 1) }).await;
-    assert_eq!(jobs.queued(), 1);
+    until("the handover is stuck", || inboxes.has_come()).await;
+    jobs.cluster.connect(0, login(DENIED_A_JOB, clean(Version::V5, "denied"))).await;
+    until("the job is passed on", || jobs.queued() == 1).await;
+}
+
+#[tokio::test]
+async fn the_only_authorized_member_gets_a_job_although_its_node_has_not_answered_the_question() {
+    let cluster = start_with_tokens(2, Division::Whole).await;
+    // The rules of this user deny the jobs.
+    cluster.connect(0, login(ANN, persistent(Version::V5, "denied"))).await.subscribe(GROUP, QoS::AtLeastOnce).await;
+    let mut member = cluster.connect(1, login(BOSS, clean(Version::V5, "member"))).await;
+    member.subscribe(GROUP, QoS::AtLeastOnce).await;
+    let mut publisher = cluster.connect(0, login(BOSS, persistent(Version::V5, "publisher"))).await;
+    let [here, there] = [0, 1].map(|at| cluster.members[at].node.run.node);
+    cluster.links.cut(there, here);
+    publisher.publish(publish("jobs/x", "job", QoS::ExactlyOnce, 1)).await;
+    assert_eq!(member.payload().await, "job");
+}
+
+#[tokio::test]
+async fn a_member_whose_node_did_not_answer_gets_the_job_that_the_next_member_is_denied() {
+    let cluster = start_with_tokens(2, Division::Whole).await;
+    join_and_leave(&cluster, DENIED_A_JOB, "denied", GROUP, QoS::AtLeastOnce).await;
+    let mut member = cluster.connect(1, login(BOSS, persistent(Version::V5, "member"))).await;
+    member.subscribe(GROUP, QoS::AtMostOnce).await;
+    let mut publisher = cluster.connect(0, login(BOSS, clean(Version::V5, "publisher"))).await;
+    let [from, to] = [0, 1].map(|at| cluster.members[at].node.run.node);
+    cluster.links.cut(from, to);
+    publisher.publish(publish("jobs/x", "job", QoS::AtLeastOnce, 1)).await;
+    cluster.links.heal();
+    let _denied = cluster.connect(0, login(DENIED_A_JOB, persistent(Version::V5, "denied"))).await;
+    assert_eq!(member.payload().await, "job");
 }
 
 #[tokio::test]

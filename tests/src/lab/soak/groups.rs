@@ -155,8 +155,8 @@ impl Group {
         })
     }
 
-    /// Sends the same jobs each time from a persistent session, and never releases their packet ids. Waits for the first
-    /// acknowledgement, or for all if it is the `retry`.
+    /// Sends the same jobs each time from a persistent session, and never releases their packet ids. Waits for the
+    /// first acknowledgement, or for all if it is the `retry`.
     fn stored_burst(&self, mqtt: SocketAddr, retry: bool) -> io::Result<()> {
         const COUNT: u16 = 150;
         let (mut publisher, mut packets) = (self.connect_publisher(mqtt, "publisher")?, Vec::new());
@@ -473,8 +473,9 @@ fn cut_power_while_passing(site: &mut Site<'_>, group: &Group) -> io::Result<()>
     site.strike(FaultKind::PowerCut, node, Duration::from_secs(1))
 }
 
-/// Kills the node of a publisher as soon as it has acknowledged a burst, or amid a burst that the publisher then repeats.
-/// The only connected members are denied the jobs, and have no queue for them, so the offline worker must get them all.
+/// Kills the node of a publisher as soon as it has acknowledged a burst, or amid a burst that the publisher then
+/// repeats. The only connected members are denied the jobs, and have no queue for them, so the offline worker must get
+/// them all.
 pub(super) fn deny_before_crash(site: &mut Site<'_>) -> io::Result<()> {
     let is_retried = site.step.is("jobs", "retried");
     let group = site.without_fault(|site| {

@@ -75,12 +75,19 @@ impl Offer {
                 {
                     // The answer says nothing about the clean sessions of that node.
                     let search = Search { tried: &tried[..tried.len() - usize::from(is_answered)], ..search };
-                    let id = ClientKey { tenant, client };
-                    let is_taken = |group| node.deliver_denied((&id, None), generation, group, &message, search);
                     let cause = match miss {
                         None => counters::NODE_AWAY,
                         Some(position) if position & IS_OFFLINE != 0 => counters::OFFLINE,
                         Some(_) => counters::NOT_AUTHORIZED,
+                    };
+                    let (id, message) = (ClientKey { tenant, client }, Arc::new(message));
+                    let silent: Vec<NodeId> = silent.iter().copied().chain(is_answered.then_some(to)).collect();
+                    let is_taken = |group| match cause == counters::NOT_AUTHORIZED {
+                        true => node.deliver_denied((&id, None), generation, group, &message, search),
+                        false => node.find_group(&id.tenant, group, &message).is_some_and(|shared| {
+                            let search = Search { silent: &silent, ..search };
+                            node.deliver_to_group(&id.tenant, generation, &shared, &message, search)
+                        }),
                     };
                     (groups.ids().iter().filter(|group| !is_taken(**group)).count(), cause)
                 }

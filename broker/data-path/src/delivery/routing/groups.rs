@@ -187,7 +187,7 @@ impl Node {
     }
 
     /// Returns the shared subscription with this id among those that match a message, unless it has no members left.
-    pub(super) fn find_group(&self, tenant: &TenantId, id: GroupId, message: &Message) -> Option<Arc<SharedFilter>> {
+    pub(crate) fn find_group(&self, tenant: &TenantId, id: GroupId, message: &Message) -> Option<Arc<SharedFilter>> {
         self.find_members(tenant, id, message).map(|group| group.filter)
     }
 
@@ -228,14 +228,14 @@ impl Node {
         let mut matches = Matches::default();
         self.dist.matches(tenant, &message.topic, &mut matches);
         let group = matches.groups.iter().find(|group| *group.filter == *shared)?;
-        let is_reachable = |client: &ClientId| {
+        let is_silent = |client: &ClientId| {
             let holder = || self.inbox.holder(&ClientKey { tenant: tenant.clone(), client: client.clone() });
-            self.is_connected(tenant, client)
-                && search.silent.iter().all(|node| holder().is_none_or(|run| run.node != *node))
+            !search.silent.is_empty() && holder().is_some_and(|run| search.silent.contains(&run.node))
         };
         let is_candidate = |it: &&InboxMatch| {
             self.may_be_member(tenant, it)
-                && (it.options.qos > QoS::AtMostOnce || is_reachable(&it.client))
+                && (it.options.qos > QoS::AtMostOnce || self.is_connected(tenant, &it.client))
+                && (it.options.qos.min(message.qos) > QoS::AtMostOnce || !is_silent(&it.client))
                 && !denials.contains(&it.client, it.incarnation)
         };
         let inboxes = group.inboxes.iter().filter(is_candidate).cloned().collect();

@@ -15,7 +15,8 @@ use std::sync::Arc;
 pub(crate) struct Search<'a> {
     /// Nodes that had no clean session for the message, or did not answer.
     pub(crate) tried: &'a [NodeId],
-    /// Nodes that did not answer. Their persistent members are chosen only if a queue gets the message.
+    /// Nodes that did not answer, or have lost the connection of the chosen member. Their persistent members are chosen
+    /// only if a queue gets the message.
     pub(crate) silent: &'a [NodeId],
     /// Set while the acknowledgement of the message waits for the search.
     pub(crate) receipt: Option<&'a Receipt>,
@@ -38,8 +39,8 @@ impl Node {
         })
     }
 
-    /// Like [`Self::deliver_to_group`], for a message that a persistent session was to get directly. Records in the
-    /// message that this session must not be chosen again.
+    /// Like [`Self::deliver_to_group`], for a message that a persistent session was to get directly, and may not
+    /// receive. Records the denial.
     pub(crate) fn deliver_denied(
         self: &Arc<Self>,
         (ClientKey { tenant, client }, incarnation): (&ClientKey, Option<u64>),
