@@ -65,8 +65,8 @@ pub(crate) async fn compare_rules(status: Arc<Status>, access: Arc<Access>, stop
     }
 }
 
-/// Returns the listeners of a node, if gossip has its rules and those of this node. What is `known` about a node that
-/// is down stays as it is.
+/// Returns the listeners of a node, if gossip has its rules and those of this node. A node that is down keeps its
+/// `known` layout.
 pub(super) fn layout_of(members: &Members, facts: &Facts, node: NodeId, known: Option<&Layout>) -> Option<Layout> {
     #[derive(Deserialize)]
     struct Shared {
