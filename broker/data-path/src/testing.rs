@@ -114,6 +114,8 @@ impl Clock for Dated {
 pub enum Fate {
     /// The command is applied, but the caller gets an error.
     Done,
+    /// Like [`Self::Done`], and the next attempt is [`Self::Refused`].
+    DoneThenRefused,
     /// The command is not applied, and the caller gets an error.
     Lost,
     /// The command is not applied, and the caller gets an error after which it does not repeat the command.
@@ -204,8 +206,11 @@ impl RangeClient for Doubtful {
                     refused()
                 })
             }
-            Some((_, fate)) => {
-                if fate == Fate::Done {
+            Some((text, fate)) => {
+                if fate == Fate::DoneThenRefused {
+                    self.doom(text, Fate::Refused);
+                }
+                if fate != Fate::Lost {
                     drop(self.range.mutate(command));
                 }
                 Box::pin(std::future::ready(Err(MutateError::Unknown)))

@@ -412,12 +412,8 @@ mod tests {
     async fn a_revocation_reaches_a_subscription_that_may_have_been_stored() {
         let cluster = Cluster::start(1).await;
         let (member, mut device) = (&cluster.members[0], cluster.connect(0, persistent(Version::V5, "device")).await);
-        member.to_inboxes.doom("news", Fate::Done);
+        member.to_inboxes.doom("news", Fate::DoneThenRefused);
         device.ask_for("news/#", QoS::AtLeastOnce).await;
-        while !member.to_inboxes.has_come() {
-            tokio::task::yield_now().await;
-        }
-        member.to_inboxes.doom("news", Fate::Refused);
         assert!(matches!(device.answer().await, Some(Packet::SubAck(ack)) if ack.reason_codes[0].is_error()));
         assert_eq!(member.node.inbox.stats().subscriptions.all, 1);
         assert!(is_ended_by_revocation(&cluster, device).await);
