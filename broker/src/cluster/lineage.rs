@@ -26,6 +26,8 @@ pub(super) const STORE: &str = STORES[0];
 const AT_START: &str = "lineage-at-start";
 /// Directory for the settings of former clusters, in the data directory.
 const ARCHIVE: &str = "archived-settings";
+/// Time in milliseconds within which the founders of a cluster draw their origins, before gossip tells them of another.
+const FOUNDING_MILLIS: u64 = 2000;
 
 /// Identifies the cluster that settings belong to.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -174,8 +176,10 @@ impl Owner {
             *self = Self { written: None, must_archive, ..Self::new(Stamp::default(), false) };
         }
         // Several nodes of an earlier release may found a cluster at once, and then agree on the earliest origin.
+        // This node may have stopped before that.
         let is_better = |theirs: &(u64, NodeId)| {
-            self.stamp.origin.is_none_or(|mine| *theirs < mine && theirs.0 >= lineages.started)
+            let founded = |mine: u64| lineages.started.min(mine.saturating_sub(FOUNDING_MILLIS));
+            self.stamp.origin.is_none_or(|mine| *theirs < mine && theirs.0 >= founded(mine.0))
         };
         self.stamp = Stamp { lineage: Some(lineage), origin: origins.filter(is_better).min().or(self.stamp.origin) };
         self.has_earlier_releases |= members.into_iter().any(|peer| !peer.knows_lineages)
@@ -256,10 +260,11 @@ mod tests {
 
     const REAL: u64 = 7;
     const TRIAL: u64 = 8;
+    /// In seconds, like the origins.
     const STARTED: u64 = 1000;
 
     fn stamp(lineage: Option<u64>, origin: Option<u64>) -> Stamp {
-        Stamp { lineage, origin: origin.map(|at| (at, NodeId(1))) }
+        Stamp { lineage, origin: origin.map(|secs| (secs * 1000, NodeId(1))) }
     }
 
     fn peer(lineage: Option<u64>, origin: Option<u64>) -> Peer {
@@ -274,7 +279,15 @@ mod tests {
     fn lineages(own: Option<u64>, live: &[u64]) -> Lineages {
         let others = (1..).map(NodeId).zip(live.iter().copied()).collect();
         let live = live.iter().copied().collect();
-        Lineages { at_start: own, own, others, live, has_joined: true, outdated: BTreeSet::new(), started: STARTED }
+        Lineages {
+            at_start: own,
+            own,
+            others,
+            live,
+            has_joined: true,
+            outdated: BTreeSet::new(),
+            started: STARTED * 1000,
+        }
     }
 
     #[test]
@@ -326,6 +339,14 @@ mod tests {
             assert!(!owner.follow(&lineages(None, &[REAL]), &[founder], || true));
             assert!(owner.shares_with(&founder));
         }
+    }
+
+    #[test]
+    fn a_founder_that_stopped_before_it_saw_the_earliest_origin_adopts_it_after_its_upgrade() {
+        let mut owner = Owner::new(stamp(None, Some(500)), true);
+        let founder = earlier_release(Some(REAL), Some(499));
+        assert!(!owner.follow(&lineages(Some(REAL), &[REAL]), &[founder], || true));
+        assert!(owner.shares_with(&founder));
     }
 
     #[test]
