@@ -336,7 +336,7 @@ impl Node {
                     let is_subscriber = || into.inboxes[..subscribers].iter().any(|it| it.client == member.client);
                     if has_backup && !path.ordered && !is_subscriber() {
                         let id = ClientKey { tenant: tenant.clone(), client: member.client.clone() };
-                        self.address_directly(id, &mut member, &mut into.live, &mut into.nodes);
+                        self.address_directly(id, message.qos, &mut member, &mut into.live, &mut into.nodes);
                     } else {
                         into.inboxes.push(member);
                     }
@@ -453,7 +453,7 @@ impl Node {
             }
             // A message with QoS 0 reaches a persistent session only while that is connected.
             let id = ClientKey { tenant: tenant.clone(), client: receiver.client.clone() };
-            if !self.inbox.may_live(&id, receiver.incarnation) {
+            if receiver.groups.is_empty() && !self.inbox.may_live(&id, receiver.incarnation) {
                 return false;
             }
             // The stored queue has no message of a QoS 0 subscription that this one could overtake. In a cluster, there
@@ -463,7 +463,7 @@ impl Node {
             if path.queued && overtakes && self.is_connected(tenant, &id.client) {
                 return true;
             }
-            self.address_directly(id, receiver, &mut into.live, &mut into.nodes);
+            self.address_directly(id, message.qos, receiver, &mut into.live, &mut into.nodes);
             false
         });
         if into.inboxes.is_empty() {
@@ -481,10 +481,12 @@ impl Node {
         }
     }
 
-    /// Sends a message with QoS 0 to the connection of a persistent session, on this node or another one.
+    /// Sends a message with QoS 0 to the connection of a persistent session, on this node or another one. `qos` is that
+    /// of its publisher.
     fn address_directly(
         &self,
         id: ClientKey,
+        qos: QoS,
         receiver: &mut InboxReceiver,
         live: &mut Vec<Target>,
         nodes: &mut Vec<(NodeId, BatchTarget)>,
@@ -492,12 +494,15 @@ impl Node {
         let (retain, identifiers) = (receiver.retain, receiver.subscription_identifiers[..].into());
         let mut groups = std::mem::take(&mut receiver.groups);
         if let Some(session) = self.registry.find(&id) {
-            live.push(Target::by_client_id(session, retain, identifiers, groups));
+            live.push(Target::by_client_id(session, retain, identifiers, id.tenant, groups));
         } else if let Some(run) = self.inbox.holder(&id).filter(|run| self.other_nodes.is_alive(*run)) {
             if !groups.is_empty() && !self.inbox.records_groups() {
                 groups.clear();
             }
             nodes.push((run.node, BatchTarget::Client { client: id.client, retain, identifiers, groups }));
+        } else if !groups.is_empty() && qos > QoS::AtMostOnce {
+            // The member has left since it was chosen. A batch to this node is never sent, so others are chosen.
+            nodes.push((self.run.node, BatchTarget::Client { client: id.client, retain, identifiers, groups }));
         } else {
             self.metrics.node().dropped.inc(counters::OFFLINE);
             self.events.dropped.add(&id, counters::OFFLINE, 1, "");

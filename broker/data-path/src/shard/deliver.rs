@@ -126,14 +126,24 @@ impl Shard {
             return self.withhold(at.now, message, target, Authorize::AtOnce);
         }
         let conn = self.find(target.session);
+        let has_left = || conn.as_ref().is_none_or(|conn| !conn.borrow().session.is_connected());
+        let generation = |tenant| match &conn {
+            Some(conn) => conn.borrow().identity.generation(),
+            None => self.node.tenants.generation(tenant),
+        };
         if let Some((tenant, group)) = target.group.as_deref()
-            && conn.as_ref().is_none_or(|conn| !conn.borrow().session.is_connected())
+            && has_left()
         {
-            let generation =
-                conn.map_or_else(|| self.node.tenants.generation(tenant), |conn| conn.borrow().identity.generation());
-            if !self.node.deliver_to_group(tenant, generation, group, message, Search::default()) {
+            if !self.node.deliver_to_group(tenant, generation(tenant), group, message, Search::default()) {
                 self.count_dropped(counters::SESSION_ENDED, 1);
             }
+        } else if let Some((tenant, groups)) = target.chosen_by.as_deref()
+            && (has_left() || conn.as_ref().is_some_and(|conn| !self.is_subscribed(&conn.borrow(), &message.topic)))
+        {
+            // The member's next connection to this node may have newer messages already.
+            let search = Search { silent: &[self.node.run.node], ..Search::default() };
+            let is_taken = |group| self.node.deliver_missed(tenant, generation(tenant), group, message, search);
+            self.count_dropped(counters::OFFLINE, groups.ids().iter().filter(|it| !is_taken(**it)).count() as u64);
         } else if let Some(conn) = conn {
             isolate(&conn, || self.deliver_to(&conn, at, message, target, frames));
         }
@@ -214,7 +224,8 @@ impl Shard {
         // While a node runs release 0.3.0, batches don't name the shared subscriptions.
         let guessed = (target.is_by_client_id && !self.node.inbox.records_groups())
             .then(|| Filters::parse(&conn.subscriptions.filters).group_of(&message.topic).map(Groups::of));
-        let chosen_by = target.chosen_by.as_deref().or(guessed.as_ref().and_then(Option::as_ref));
+        let chosen_by =
+            target.chosen_by.as_deref().map(|(_, groups)| groups).or(guessed.as_ref().and_then(Option::as_ref));
         let lost = match (target.group.as_deref(), chosen_by.zip(conn.inbox())) {
             (Some((tenant, group)), _) => {
                 usize::from(!self.node.deliver_to_group(tenant, generation, group, message, Search::default()))

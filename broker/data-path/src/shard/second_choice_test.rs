@@ -1,9 +1,11 @@
 //! Tests of jobs whose first member stores nothing and doesn't take them, so that a persistent member must.
 
 use super::access_test::{ANN, BOSS, DENIED_A_JOB, join_and_leave, login, start_with_tokens, until_offline};
+use crate::delivery::routing::{DeliveryPath, Receivers, Search};
 use crate::records::counters;
 use crate::testing::{Cluster, Device, Fate, clean, persistent, publish, until};
-use base_types::{QoS, TenantId};
+use base_types::{Message, QoS, TenantId, TopicName};
+use bytes::Bytes;
 use inbox_api::FullPolicy;
 use inbox_store::Division;
 use mqtt_codec::{Connect, Packet, Publish, ReasonCode, Version};
@@ -261,6 +263,42 @@ async fn a_deferred_job_goes_to_another_member_if_the_chosen_one_has_disconnecte
     until_offline(&cluster, "leaving").await;
     member.to_inboxes.release().await;
     until("the job is queued", || member.node.inbox.stats().queued_messages == 1).await;
+}
+
+#[tokio::test]
+async fn a_job_goes_to_another_member_if_the_chosen_one_leaves_before_the_delivery() {
+    let cases = [false, true].map(|is_addressed| [(is_addressed, false), (is_addressed, true)]);
+    for (is_addressed, ends_session) in cases.into_iter().flatten() {
+        let cluster = Cluster::start(1).await;
+        let (node, tenant, path) = (&cluster.members[0].node, TenantId::default(), DeliveryPath::default());
+        let mut leaving = cluster.connect(0, persistent(Version::V5, "leaving")).await;
+        leaving.subscribe(GROUP, QoS::AtMostOnce).await;
+        let job = Arc::new(Message {
+            topic: TopicName::new("jobs/x").unwrap(),
+            payload: "job".into(),
+            qos: QoS::AtLeastOnce,
+            retain: false,
+            properties: Bytes::new(),
+            expires_at: None,
+            publisher: None,
+        });
+        let mut to = Receivers::default();
+        node.find(&tenant, &job, None, path, &node.live_read(), &mut to);
+        if is_addressed {
+            node.address(&tenant, &job, path, &mut to);
+        }
+        let mut other = cluster.connect(0, persistent(Version::V5, "other")).await;
+        other.subscribe(GROUP, QoS::AtLeastOnce).await;
+        drop(leaving);
+        until_offline(&cluster, "leaving").await;
+        let _successor = match ends_session {
+            true => Some(cluster.connect(0, clean(Version::V5, "leaving")).await),
+            false => None,
+        };
+        node.address(&tenant, &job, path, &mut to);
+        node.deliver_everywhere(&tenant, &job, &mut to.live, &to.nodes, Search::default());
+        until("the job is queued", || node.inbox.stats().queued_messages == 1).await;
+    }
 }
 
 #[tokio::test]

@@ -21,8 +21,8 @@ pub struct Target {
     /// Whether the connection was found by the client id in a route. That route may belong to an earlier session, or to
     /// a subscription that has ended.
     pub(crate) is_by_client_id: bool,
-    /// Shared subscriptions that have chosen such a connection, and choose another if it may not receive the message.
-    pub(crate) chosen_by: Option<Box<Groups>>,
+    /// Shared subscriptions that have chosen such a connection, and choose another if it doesn't take the message.
+    pub(crate) chosen_by: Option<Box<(TenantId, Groups)>>,
 }
 
 // Most messages clone their targets, and `SmallVec` would use an iterator even for an empty list.
@@ -53,9 +53,10 @@ impl Target {
         session: SessionRef,
         retain: bool,
         identifiers: SmallVec<[u32; 1]>,
+        tenant: TenantId,
         groups: Groups,
     ) -> Self {
-        let chosen_by = (!groups.is_empty()).then(|| Box::new(groups));
+        let chosen_by = (!groups.is_empty()).then(|| Box::new((tenant, groups)));
         Self { session, qos: QoS::AtMostOnce, retain, identifiers, group: None, is_by_client_id: true, chosen_by }
     }
 }

@@ -76,6 +76,7 @@ impl Offer {
                     // The answer says nothing about the clean sessions of that node.
                     let search = Search { tried: &tried[..tried.len() - usize::from(is_answered)], ..search };
                     let cause = match miss {
+                        None if to == node.run.node => counters::OFFLINE,
                         None => counters::NODE_AWAY,
                         Some(position) if position & IS_OFFLINE != 0 => counters::OFFLINE,
                         Some(_) => counters::NOT_AUTHORIZED,
@@ -84,12 +85,16 @@ impl Offer {
                     let silent: Vec<NodeId> = silent.iter().copied().chain(is_answered.then_some(to)).collect();
                     let is_taken = |group| match cause == counters::NOT_AUTHORIZED {
                         true => node.deliver_denied((&id, None), generation, group, &message, search),
-                        false => node.find_group(&id.tenant, group, &message).is_some_and(|shared| {
+                        false => {
                             let search = Search { silent: &silent, ..search };
-                            node.deliver_to_group(&id.tenant, generation, &shared, &message, search)
-                        }),
+                            node.deliver_missed(&id.tenant, generation, group, &message, search)
+                        }
                     };
-                    (groups.ids().iter().filter(|group| !is_taken(**group)).count(), cause)
+                    let lost = groups.ids().iter().filter(|group| !is_taken(**group)).count();
+                    if lost > 0 && cause == counters::OFFLINE {
+                        node.events.dropped.add(&id, cause, lost as u64, "");
+                    }
+                    (lost, cause)
                 }
                 _ => {
                     receipt.inspect(Receipt::fail);

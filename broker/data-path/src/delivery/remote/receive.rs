@@ -121,9 +121,12 @@ impl OtherNodes {
                         None => put_varint(&mut delivered.answer, at),
                     },
                     BatchTarget::Client { client, retain, identifiers, groups } => {
-                        let session = node.registry.find(&ClientKey { tenant, client });
-                        match session.map(|session| Target::by_client_id(session, retain, identifiers, groups)) {
-                            Some(target) => targets.push(target),
+                        let id = ClientKey { tenant, client };
+                        match node.registry.find(&id) {
+                            Some(session) => {
+                                targets.push(Target::by_client_id(session, retain, identifiers, id.tenant, groups));
+                            }
+                            None if is_shared => put_varint(&mut delivered.answer, at | IS_OFFLINE),
                             None => node.metrics.node().dropped.inc(counters::OFFLINE),
                         }
                     }

@@ -1,6 +1,7 @@
 //! Chooses another member of a shared subscription if the session of the chosen one ends before the message is queued.
 //! This is needed only while a node runs release 0.3.0. Afterwards the session store keeps such a message.
 
+use super::groups::inbox_receiver;
 use super::handover::TRIES;
 use super::{Picked, Search};
 use crate::delivery::node::Node;
@@ -77,7 +78,7 @@ impl Node {
                 Some(other) => return Ok(self.deliver_to_member(other, tenant, &group, message, Search::default())),
                 None => break,
             };
-            let Some(receiver) = self.inbox_receiver(tenant, &group, member, message) else { break };
+            let receiver = inbox_receiver(&group, member, message);
             let client = receiver.client.clone();
             if self.inbox.insert(insert_for(tenant, message, receiver)).await? != [InsertOutcome::NoInbox] {
                 return Ok(true);

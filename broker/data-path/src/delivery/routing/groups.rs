@@ -28,6 +28,11 @@ pub(crate) fn has_queue(group: &GroupMatch) -> bool {
     group.inboxes.iter().any(|member| member.options.qos > QoS::AtMostOnce)
 }
 
+/// Makes a persistent session the receiver of a message that another member did not get.
+pub(super) fn inbox_receiver(shared: &SharedFilter, member: InboxMatch, message: &Message) -> InboxReceiver {
+    InboxReceiver { groups: Groups::of(shared), ..to_receiver(member, message, message.qos) }
+}
+
 impl Node {
     /// Chooses the member of a shared subscription that gets a message, among those whom the access rules allow to
     /// receive it. Connected members take turns, but an ordered group (`$oshare`) always has the same member for a
@@ -171,19 +176,6 @@ impl Node {
     pub(crate) fn is_connected(&self, tenant: &TenantId, client: &ClientId) -> bool {
         let id = ClientKey { tenant: tenant.clone(), client: client.clone() };
         self.registry.is_open(&id) || self.inbox.holder(&id).is_some_and(|run| self.other_nodes.is_alive(run))
-    }
-
-    /// Makes a persistent session the receiver of a message that another member did not get. Returns `None` if the QoS
-    /// of the delivery is 0 and the session is offline.
-    pub(super) fn inbox_receiver(
-        &self,
-        tenant: &TenantId,
-        shared: &SharedFilter,
-        member: InboxMatch,
-        message: &Message,
-    ) -> Option<InboxReceiver> {
-        let receiver = InboxReceiver { groups: Groups::of(shared), ..to_receiver(member, message, message.qos) };
-        (receiver.qos > QoS::AtMostOnce || self.is_connected(tenant, &receiver.client)).then_some(receiver)
     }
 
     /// Returns the shared subscription with this id among those that match a message, unless it has no members left.

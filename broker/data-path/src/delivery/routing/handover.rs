@@ -3,6 +3,7 @@
 
 use crate::delivery::node::Node;
 use crate::delivery::routing::denials::Denials;
+use crate::delivery::routing::groups::inbox_receiver;
 use crate::delivery::routing::{Picked, Search};
 use crate::records::counters;
 use base_types::{ClientId, ClientKey, Message, QoS, SharedFilter};
@@ -104,7 +105,7 @@ impl Handover {
             Err(error) => return Some(Attempt::failed(error)),
         }
         let (receivers, direct) = match picked {
-            Some(Picked::Inbox(member)) => (vec![node.inbox_receiver(tenant, &group, member, message)?], None),
+            Some(Picked::Inbox(member)) => (vec![inbox_receiver(&group, member, message)], None),
             direct => (Vec::new(), direct.zip(Some(group))),
         };
         let member = receivers.first().map(|receiver| receiver.client.clone());

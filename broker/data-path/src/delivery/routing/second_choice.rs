@@ -2,6 +2,7 @@
 
 use super::chosen::insert_for;
 use super::denials::{Denials, with_denial};
+use super::groups::inbox_receiver;
 use super::{DeliveryPath, Picked, Receivers};
 use crate::delivery::batch::BatchTarget;
 use crate::delivery::node::Node;
@@ -37,6 +38,20 @@ impl Node {
             self.is_of_generation(&picked, tenant, generation, search)
                 && self.deliver_to_member(picked, tenant, shared, message, search)
         })
+    }
+
+    /// Like [`Self::deliver_to_group`], for a message that a persistent session was to get directly, and that has not
+    /// reached its connection.
+    pub(crate) fn deliver_missed(
+        self: &Arc<Self>,
+        tenant: &TenantId,
+        generation: u32,
+        group: GroupId,
+        message: &Arc<Message>,
+        search: Search<'_>,
+    ) -> bool {
+        let shared = self.find_group(tenant, group, message);
+        shared.is_some_and(|shared| self.deliver_to_group(tenant, generation, &shared, message, search))
     }
 
     /// Like [`Self::deliver_to_group`], for a message that a persistent session was to get directly, and may not
@@ -83,7 +98,7 @@ impl Node {
             Picked::Live(target) => self.deliver_from_outside(message, &mut vec![target]),
             Picked::Node(node) => self.send_to_node(node, tenant, &BatchTarget::Group(shared.clone()), message, search),
             Picked::Inbox(member) => {
-                let Some(receiver) = self.inbox_receiver(tenant, shared, member, message) else { return false };
+                let receiver = inbox_receiver(shared, member, message);
                 if receiver.qos > QoS::AtMostOnce {
                     self.queue_with_receipt(insert_for(tenant, message, receiver), search.receipt);
                     return true;
