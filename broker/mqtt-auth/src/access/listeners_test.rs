@@ -211,6 +211,19 @@ async fn a_session_depends_on_its_connection_if_another_node_lacks_its_listener(
     assert!(!here.has_rules_of_login(&connected(&here, "tcp", Some("ann")).await, false));
 }
 
+#[test]
+fn rules_differ_if_only_another_node_gives_a_file_to_anonymous_clients() {
+    let mut files = Files::new(&[("ann", "a")], Some(WRITES));
+    files.config.anonymous = Anonymous::Never;
+    let lan = ListenerAccess { name: "lan".into(), anonymous: Anonymous::Always, ..ListenerAccess::default() };
+    let there = Access::open(AccessConfig { listeners: vec![lan], ..files.config.clone() }).unwrap();
+    let here = files.open();
+    here.compare_with(&[there.rules_by_setup()], &[]);
+    assert!(here.rules_differ());
+    here.compare_with(&[], &[there.layout()]);
+    assert!(here.rules_differ(), "the other node is down");
+}
+
 #[tokio::test]
 async fn an_edit_that_has_not_reached_all_nodes_leaves_no_trace_in_sessions() {
     let files = Files::new(&[("ann", "a")], Some("rules: [{allow: all, topics: a}]"));

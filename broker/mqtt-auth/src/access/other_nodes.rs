@@ -54,8 +54,15 @@ impl Access {
     /// Returns what the other nodes need for [`Self::compare_with`].
     #[must_use]
     pub fn rules_by_setup(&self) -> RulesBySetup {
-        let used = self.everywhere().filter(|access| access.is_used);
-        used.map(|access| (access.setup(), access.digest_of_rules())).collect()
+        let mut rules = RulesBySetup::new();
+        for access in self.everywhere().filter(|access| access.is_used) {
+            // A node applies a file to an anonymous session only if one of its own listeners does.
+            if access.accepts_anonymous() {
+                rules.insert(format!("{} anonymous", access.setup()), access.digest_of_rules());
+            }
+            rules.insert(access.setup(), access.digest_of_rules());
+        }
+        rules
     }
 
     /// Like [`Self::rules_by_setup`], for what the other nodes remember while this one is down.
