@@ -79,15 +79,22 @@ fn the_acl_file_of_a_clients_own_node_decides() -> io::Result<()> {
 
 #[test]
 fn a_session_queues_what_only_a_node_without_an_acl_file_allows_while_that_is_down() -> io::Result<()> {
-    queue_for_node_that_is_down(None)
+    queue_for_node_that_is_down(None, 0)
 }
 
 #[test]
 fn a_session_queues_what_only_the_acl_file_of_one_node_allows_while_that_is_down() -> io::Result<()> {
-    queue_for_node_that_is_down(Some("topic #\n"))
+    queue_for_node_that_is_down(Some("topic #\n"), 0)
 }
 
-fn queue_for_node_that_is_down(its_rules: Option<&str>) -> io::Result<()> {
+#[test]
+fn a_restarted_node_learns_the_last_rules_of_a_node_that_is_down_from_the_others() -> io::Result<()> {
+    queue_for_node_that_is_down(Some("topic #\n"), 1)
+}
+
+/// Restarts the last node with `its_rules`, and kills it once the `witness` has seen them. The first node is down
+/// meanwhile, unless it is the witness.
+fn queue_for_node_that_is_down(its_rules: Option<&str>, witness: usize) -> io::Result<()> {
     const LIMIT: Duration = Duration::from_secs(120);
     let (net, scratch) = (Net::loopback(3), tempfile::tempdir()?);
     let with_file = |name: &str, rules: &str| {
@@ -103,17 +110,22 @@ fn queue_for_node_that_is_down(its_rules: Option<&str>) -> io::Result<()> {
     device.subscribe("plant/#", 1)?;
     device.disconnect()?;
 
+    if witness != 0 {
+        cluster.kill(0)?;
+    }
     cluster.kill(2)?;
     cluster.change_arguments(other.clone());
     cluster.launch(2)?;
-    wait_until("the first node knows that the rules differ", LIMIT, || {
-        Ok(cluster.unready(2).is_none() && cluster.run(0, &["status"])?.1.contains("different access rules"))
+    wait_until("the witness knows that the rules differ", LIMIT, || {
+        Ok(cluster.unready(2).is_none() && cluster.run(witness, &["status"])?.1.contains("different access rules"))
     })?;
     cluster.kill(2)?;
     wait_until("the node is known to be down", LIMIT, || {
-        Ok(!cluster.run(0, &["status"])?.1.contains("different access rules"))
+        Ok(!cluster.run(witness, &["status"])?.1.contains("different access rules"))
     })?;
-    cluster.kill(0)?;
+    if witness == 0 {
+        cluster.kill(0)?;
+    }
     cluster.change_arguments(arguments);
     cluster.launch(0)?;
     wait_until("a message is acknowledged", LIMIT, || {

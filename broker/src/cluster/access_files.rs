@@ -3,12 +3,13 @@
 //!
 //! Each node shares digests of its files by gossip ([`AccessDigests`]), which don't reveal the files.
 
+use super::known_nodes::KnownNode;
 use super::status::Status;
 use base_cluster::{Cluster, Facts, Members};
 use base_types::NodeId;
 use management::Condition;
 use management::model::Alarm;
-use mqtt_auth::{Access, AccessDigests, Layout, RulesBySetup};
+use mqtt_auth::{Access, AccessDigests, Layout};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
@@ -45,7 +46,7 @@ pub(crate) async fn compare_rules(status: Arc<Status>, access: Arc<Access>, stop
         let known = status.known_nodes.all();
         let mut layouts: BTreeMap<_, _> = known.iter().map(|(node, known)| (*node, known.layout.clone())).collect();
         for node in facts_now.iter().map(|facts| facts.run().node) {
-            let layout = layout_of(&members_now, &facts_now, node, layouts.get(&node));
+            let layout = layout_of(&members_now, &facts_now, node, known.get(&node));
             layouts.extend(layout.map(|layout| (node, layout)));
         }
         layouts.retain(|node, _| !status.known_nodes.is_gone(*node, &members_now));
@@ -66,17 +67,17 @@ pub(crate) async fn compare_rules(status: Arc<Status>, access: Arc<Access>, stop
 }
 
 /// Returns the listeners of a node, if gossip has its rules and those of this node. A node that is down keeps its
-/// `known` layout.
-pub(super) fn layout_of(members: &Members, facts: &Facts, node: NodeId, known: Option<&Layout>) -> Option<Layout> {
+/// `known` layout, unless it changed while this node was away.
+pub(super) fn layout_of(members: &Members, facts: &Facts, node: NodeId, known: Option<&KnownNode>) -> Option<Layout> {
     #[derive(Deserialize)]
     struct Shared {
-        setups: RulesBySetup,
         layout: Layout,
     }
-    let of = |node| serde_json::from_slice::<Shared>(facts.get(node, KEY)?).ok();
+    let of = |node| serde_json::from_slice::<Shared>(facts.get(node, KEY)?).ok().map(|shared| shared.layout);
+    let (theirs, run) = (of(node)?, facts.of(node)?.run());
     let is_live = members.get(node).is_some_and(|member| member.state.is_live());
-    let theirs = of(node).filter(|_| is_live || known.is_none_or(|known| *known == Layout::default()))?;
-    Some(theirs.layout.compared(&theirs.setups, &of(members.me)?.setups))
+    let is_news = known.is_none_or(|known| known.run <= run && !known.layout.is_same(&theirs));
+    Some(theirs.compared(&of(members.me)?)).filter(|_| is_live || is_news)
 }
 
 impl Status {

@@ -138,7 +138,7 @@ impl KnownNodesFile {
             let (shared, before) = (facts.borrow().clone(), self.nodes.all());
             let mut after = updated(&before, &now, &evicted(&now, &shared), |node| names.of(node, &shared).name);
             for (node, known) in &mut after {
-                if let Some(layout) = layout_of(&now, &shared, *node, Some(&known.layout)) {
+                if let Some(layout) = layout_of(&now, &shared, *node, Some(known)) {
                     known.layout = layout;
                 }
             }
@@ -178,6 +178,10 @@ fn updated(
     let mut nodes = before.clone();
     for member in members.nodes.values().filter(|member| member.run.node != members.me) {
         let known = before.get(&member.run.node);
+        // Another node that has been away may still report an earlier start.
+        if !member.state.is_live() && known.is_some_and(|known| known.run > member.run) {
+            continue;
+        }
         // Gossip reports evictions of nodes that it has not met, without their addresses.
         let addr = known.filter(|_| member.addr.port() == 0).map_or(member.addr, |known| known.addr);
         let last_seen = match member.state {
@@ -300,7 +304,7 @@ mod tests {
             (u64::MAX, 3, MemberState::Dead(now)),
         ]);
         let mut nodes = updated(&KnownNodes::new(), &met, &[], |_| None);
-        nodes.get_mut(&NodeId(2)).unwrap().layout = serde_json::from_str(r#"{"setups": ["[] None"]}"#).unwrap();
+        nodes.get_mut(&NodeId(2)).unwrap().layout = serde_json::from_str(r#"{"setups": {"[] None": ""}}"#).unwrap();
         write(dir.path(), &nodes).unwrap();
         let again = KnownNodesFile::open(dir.path()).nodes().all();
         assert_eq!(*again, nodes);
@@ -330,6 +334,14 @@ mod tests {
         let returned = members(&[(1, 1, MemberState::Alive), (2, 2, MemberState::Alive)]);
         assert!(!again.is_gone(NodeId(2), &returned));
         assert_eq!(states(&updated(&again.all(), &returned, &[run(2)], |_| None))[0], (2, LastSeen::Met));
+    }
+
+    #[test]
+    fn a_report_of_an_earlier_start_changes_nothing() {
+        let mut met = members(&[(1, 1, MemberState::Alive), (2, 2, MemberState::Dead(Instant::now()))]);
+        let nodes = updated(&KnownNodes::new(), &met, &[], |_| None);
+        met.nodes.get_mut(&NodeId(2)).unwrap().run.incarnation = Incarnation(2);
+        assert_eq!(updated(&nodes, &met, &[], |_| None), nodes);
     }
 
     #[test]

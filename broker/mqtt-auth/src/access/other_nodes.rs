@@ -14,8 +14,7 @@ pub type RulesBySetup = BTreeMap<String, String>;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Layout {
-    /// Keys of its [`RulesBySetup`].
-    setups: BTreeSet<String>,
+    setups: RulesBySetup,
     /// Names of the listeners that accept anonymous clients.
     with_anonymous: BTreeSet<String>,
     /// Names of the listeners that have users.
@@ -26,10 +25,18 @@ pub struct Layout {
 }
 
 impl Layout {
-    /// Records how the rules of a live node compare with this node's `own`.
+    /// Records how the rules of another node compare with this node's `own`.
     #[must_use]
-    pub fn compared(self, theirs: &RulesBySetup, own: &RulesBySetup) -> Self {
-        Self { had_other_rules: lacks_any(own, theirs), ..self }
+    pub fn compared(self, own: &Self) -> Self {
+        Self { had_other_rules: lacks_any(&own.setups, &self.setups), ..self }
+    }
+
+    /// Returns whether both have the same listeners and rules, whatever they were compared with.
+    #[must_use]
+    pub fn is_same(&self, other: &Self) -> bool {
+        self.setups == other.setups
+            && self.with_anonymous == other.with_anonymous
+            && self.with_users == other.with_users
     }
 }
 
@@ -71,7 +78,7 @@ impl Access {
         let names =
             |fits: fn(&Self) -> bool| self.listener_names().filter(|name| fits(self.at(name))).cloned().collect();
         Layout {
-            setups: self.rules_by_setup().into_keys().collect(),
+            setups: self.rules_by_setup(),
             with_anonymous: names(Self::accepts_anonymous),
             with_users: names(Self::names_clients),
             had_other_rules: false,
@@ -86,7 +93,7 @@ impl Access {
     pub fn compare_with(&self, others: &[RulesBySetup], layouts: &[Layout]) {
         let own = self.rules_by_setup();
         let lacks_rules = others.iter().any(|theirs| lacks_any(&own, theirs))
-            || layouts.iter().any(|it| it.had_other_rules || it.setups.iter().any(|setup| !own.contains_key(setup)));
+            || layouts.iter().any(|it| it.had_other_rules || it.setups.keys().any(|setup| !own.contains_key(setup)));
         self.comparison.lacks_rules.store(lacks_rules, Ordering::Relaxed);
         // If both nodes have a listener, a rolling restart is changing its settings, and each node follows its own.
         let lacks = |names: fn(&Layout) -> &BTreeSet<String>| {
