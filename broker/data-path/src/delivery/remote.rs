@@ -7,9 +7,9 @@
 //! A batch with a message for a shared subscription is an exception: the receiving node answers each of these batches.
 //! If no member there takes the message, the sending node chooses another one.
 //!
-//! Each batch wakes several threads, so a shard sends at most one per millisecond to each node, unless it is full.
-//! After a suspension of more than a second, a node drops and counts what it has not sent, because the publishers may
-//! have moved on.
+//! Each batch wakes several threads, so a shard sends at most one per millisecond to each node, unless it is full or a
+//! publisher waits for its answer. After a suspension of more than a second, a node drops and counts what it has not
+//! sent, because the publishers may have moved on.
 
 mod members;
 mod offer;

@@ -46,6 +46,12 @@ impl Outgoing {
     pub(super) fn is_ready(&self) -> bool {
         self.commands.borrow().iter().any(|commands| !commands.is_empty())
             || (self.has_parcels() && !self.is_delayed.get())
+            || self.is_awaited()
+    }
+
+    /// Returns whether the acknowledgement of a message waits for the answer to its batch.
+    fn is_awaited(&self) -> bool {
+        self.batches.borrow().iter().any(|(_, batch)| !batch.receipts.is_empty())
     }
 
     fn has_parcels(&self) -> bool {
@@ -85,9 +91,13 @@ impl Shard {
     }
 
     /// Sends messages to other shards at once, and to other nodes at most once in [`BATCHES_EVERY`]. Each batch wakes
-    /// a thread here and two on the other node, which costs more than the messages in it.
+    /// a thread here and two on the other node, which costs more than the messages in it. A batch that a
+    /// publisher waits for leaves at once.
     pub(super) fn send_outgoing(self: &Rc<Self>) {
         self.send_commands();
+        if self.outgoing.is_awaited() {
+            return self.send_batches();
+        }
         if !self.outgoing.has_parcels() || self.outgoing.is_delayed.get() {
             return;
         }
