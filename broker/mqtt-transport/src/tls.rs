@@ -3,6 +3,7 @@
 pub(crate) mod client_hello;
 mod known;
 pub(crate) mod records;
+mod revocable;
 pub(crate) mod standing;
 mod tickets;
 
@@ -190,7 +191,7 @@ impl Tls {
     }
 
     /// Returns the current configuration for new connections.
-    pub fn config(&self) -> Arc<ServerConfig> {
+    fn config(&self) -> Arc<ServerConfig> {
         Arc::clone(&self.in_force.load().config)
     }
 

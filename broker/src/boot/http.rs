@@ -21,7 +21,6 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use telemetry::{ApiState, Encrypt, Gate, LogHandle, Token};
 use tokio::net::TcpListener;
-use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
@@ -144,7 +143,7 @@ fn is_own_program(client: SocketAddr, here: SocketAddr) -> bool {
 
 fn encrypt(tls: Arc<Tls>) -> Encrypt {
     Arc::new(move |stream| {
-        let acceptor = TlsAcceptor::from(tls.config());
-        Box::pin(async move { Ok(Box::new(acceptor.accept(stream).await?) as Box<dyn telemetry::Stream>) })
+        let handshake = Arc::clone(&tls).accept(stream);
+        Box::pin(async move { Ok(Box::new(handshake.await?) as Box<dyn telemetry::Stream>) })
     })
 }
