@@ -121,6 +121,26 @@ async fn a_job_that_waits_at_qos_0_is_passed_on_when_its_session_ends() {
 }
 
 #[tokio::test]
+async fn a_stored_job_moves_straight_to_the_next_queue_if_the_members_without_one_are_denied_it() {
+    for (node, session, qos) in DENIED {
+        let cluster = start_with_tokens(2, Division::Whole).await;
+        join_and_leave(&cluster, BOSS, "leaving", GROUP, QoS::ExactlyOnce).await;
+        let mut publisher = cluster.connect(0, login(BOSS, persistent(Version::V5, "publisher"))).await;
+        publisher.publish(publish("jobs/x", "stored", QoS::ExactlyOnce, 1)).await;
+        join_and_leave(&cluster, BOSS, "allowed", GROUP, QoS::ExactlyOnce).await;
+        let mut denied = cluster.connect(node, login(DENIED_A_JOB, session(Version::V5, "denied"))).await;
+        denied.subscribe(GROUP, qos).await;
+        let jobs = Jobs { cluster, publisher, _denied: denied };
+        let first = &jobs.cluster.members[0];
+        first.to_inboxes.doom("stored", Fate::Unheard);
+        jobs.cluster.connect(0, login(BOSS, clean(Version::V5, "leaving"))).await;
+        until("the job has left its queue", || first.to_inboxes.has_come()).await;
+        first.node.inbox.linearize().await.unwrap();
+        assert_eq!(jobs.queued(), 1, "node {node}, {qos:?}");
+    }
+}
+
+#[tokio::test]
 async fn the_only_authorized_member_gets_a_job_although_its_node_has_not_answered_the_question() {
     let cluster = start_with_tokens(2, Division::Whole).await;
     // The rules of this user deny the jobs.

@@ -2,7 +2,8 @@
 //!
 //! The packet id of a QoS 2 job is stored before a member without a queue gets it, and a retry is acknowledged from
 //! then on. So a [receipt](crate::delivery::receipt) would come too late: if a queue has to take the job, it must get
-//! it with the packet id (P1).
+//! it with the packet id (P1). Likewise, a job that leaves one member's queue must enter the next queue in the same
+//! step.
 //!
 //! A question is a batch of messages without payload. Its answer lists the positions that nobody would take.
 

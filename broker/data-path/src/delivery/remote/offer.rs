@@ -61,7 +61,7 @@ impl Offer {
             if is_answered && miss.is_none() {
                 continue;
             }
-            let search = Search { tried: &tried, silent: &silent, receipt: receipt.as_ref() };
+            let search = Search { tried: &tried, silent: &silent, unwilling: None, receipt: receipt.as_ref() };
             let (lost, cause) = match target {
                 BatchTarget::Group(shared) if may_go_on && (!may_have_delivered || message.qos > QoS::AtMostOnce) => {
                     let message = Arc::new(message);

@@ -219,7 +219,8 @@ impl Node {
     ) -> Option<Picked> {
         let mut matches = Matches::default();
         self.dist.matches(tenant, &message.topic, &mut matches);
-        let group = matches.groups.iter().find(|group| *group.filter == *shared)?;
+        let group = matches.groups.into_iter().find(|group| *group.filter == *shared)?;
+        let group = search.unwilling.and_then(|unwilling| unwilling.remove_from(&group)).unwrap_or(group);
         let is_silent = |client: &ClientId| {
             let holder = || self.inbox.holder(&ClientKey { tenant: tenant.clone(), client: client.clone() });
             !search.silent.is_empty() && holder().is_some_and(|run| search.silent.contains(&run.node))
@@ -231,7 +232,7 @@ impl Node {
                 && !denials.contains(&it.client, it.incarnation)
         };
         let inboxes = group.inboxes.iter().filter(is_candidate).cloned().collect();
-        self.pick(tenant, &GroupMatch { inboxes, ..group.clone() }, message, &self.live_read(), search.tried)
+        self.pick(tenant, &GroupMatch { inboxes, ..group }, message, &self.live_read(), search.tried)
     }
 }
 

@@ -2,6 +2,7 @@
 //! however often this is interrupted and repeated.
 
 use crate::delivery::node::Node;
+use crate::delivery::remote::Unwilling;
 use crate::delivery::routing::denials::Denials;
 use crate::delivery::routing::groups::inbox_receiver;
 use crate::delivery::routing::{Picked, Search};
@@ -35,6 +36,7 @@ pub(super) struct Handover {
     pub(super) message: Arc<Message>,
     pub(super) candidates: Candidates,
     pub(super) doubt: Doubt,
+    pub(super) unwilling: Unwilling,
 }
 
 /// Set while a QoS 2 message may have left its queue without reaching a member. If no retry clears it, the message
@@ -81,21 +83,23 @@ impl Handover {
         // The check precedes the choice, because only the end of a restore implies that its routes are known.
         let may_wait =
             self.candidates != Candidates::Nobody && node.tenants.is_restoring(&self.giver.0.tenant, node.clock.wall());
-        self.send(node).or_else(|| {
-            let restoring = || InboxError::Unavailable { cause: "its tenant is being restored".to_owned() };
-            (may_wait && self.is_deleted(node) != Ok(true)).then(|| Attempt::failed(restoring()))
+        self.send(node, Search { unwilling: Some(&self.unwilling), ..Search::default() }).or_else(|| {
+            if may_wait && self.is_deleted(node) != Ok(true) {
+                let cause = "its tenant is being restored".to_owned();
+                return Some(Attempt::failed(InboxError::Unavailable { cause }));
+            }
+            // Without another member, one whose node has not answered in time may still take the message.
+            self.send(node, Search::default())
         })
     }
 
     /// Chooses a member and sends the insert. Returns `None` if there is no member.
-    fn send(&self, node: &Node) -> Option<Attempt> {
+    fn send(&self, node: &Node, search: Search<'_>) -> Option<Attempt> {
         let Self { giver: (ClientKey { tenant, .. }, _), message, .. } = self;
         let group = node.find_group(tenant, self.group, message)?;
         let picked = match self.candidates {
-            Candidates::All => Some(node.pick_member(tenant, &group, message, Search::default())?),
-            Candidates::NotDenied => {
-                Some(node.pick_except(tenant, &group, message, Search::default(), &Denials::of(message))?)
-            }
+            Candidates::All => Some(node.pick_member(tenant, &group, message, search)?),
+            Candidates::NotDenied => Some(node.pick_except(tenant, &group, message, search, &Denials::of(message))?),
             Candidates::Nobody => None,
         };
         // The check follows the choice, because the routes may belong to the next tenant with this name by now.
@@ -163,6 +167,9 @@ impl Handover {
 #[must_use]
 pub(crate) struct Passing {
     pub(crate) seq: u64,
+    /// Copies that stay in the queue until other nodes have told whether their members would take them. If such a
+    /// member refused a copy later, no queue would have it meanwhile (P1).
+    unasked: Vec<Handover>,
     under_way: Vec<(Handover, Attempt)>,
     failed: Vec<Handover>,
 }
@@ -180,19 +187,27 @@ pub(crate) struct Settled {
 
 impl Passing {
     pub(super) fn new(seq: u64) -> Self {
-        Self { seq, under_way: Vec::new(), failed: Vec::new() }
+        Self { seq, unasked: Vec::new(), under_way: Vec::new(), failed: Vec::new() }
     }
 
     pub(crate) fn is_done(&self) -> bool {
-        self.under_way.is_empty() && self.failed.is_empty()
+        self.unasked.is_empty() && self.under_way.is_empty() && self.failed.is_empty()
     }
 
     pub(super) fn failed_groups(&self) -> impl Iterator<Item = GroupId> {
         self.failed.iter().map(|handover| handover.group)
     }
 
-    /// Sends one copy. Returns whether there was a member.
-    pub(super) fn begin(&mut self, node: &Node, mut handover: Handover) -> bool {
+    /// Sends one copy, unless other nodes must be asked first. Returns false if there is no member.
+    pub(super) fn begin(&mut self, node: &Node, handover: Handover) -> bool {
+        if node.members_to_ask(&handover.giver.0.tenant, &handover.message).is_empty() {
+            return self.send(node, handover);
+        }
+        self.unasked.push(handover);
+        true
+    }
+
+    fn send(&mut self, node: &Node, mut handover: Handover) -> bool {
         let Some(attempt) = handover.attempt(node) else {
             // The caller counts the message.
             handover.doubt.clear();
@@ -207,9 +222,25 @@ impl Passing {
         std::mem::take(&mut self.failed).into_iter().map(|handover| u64::from(!self.begin(node, handover))).sum()
     }
 
-    /// Waits for all copies of these messages, and delivers those for members without a queue, in order.
-    pub(crate) async fn settle_all(node: &Arc<Node>, passings: Vec<Self>) -> Settled {
-        let mut settled = Settled { done: Vec::new(), lost: 0, failed: Vec::new(), result: Ok(()) };
+    /// Asks the other nodes about all copies that wait for that, and sends them. Returns how many found no member.
+    async fn ask_and_send(node: &Node, passings: &mut [Self]) -> u64 {
+        let unasked: Vec<_> = passings.iter().flat_map(|passing| &passing.unasked).collect();
+        let Some(first) = unasked.first() else { return 0 };
+        let jobs: Vec<_> = unasked.iter().map(|handover| Arc::clone(&handover.message)).collect();
+        let (answers, mut lost) = (node.ask_members(&first.giver.0.tenant, &jobs).await, 0);
+        for passing in passings {
+            for mut handover in std::mem::take(&mut passing.unasked) {
+                handover.unwilling = answers.get(&handover.message.topic).cloned().unwrap_or_default();
+                lost += u64::from(!passing.send(node, handover));
+            }
+        }
+        lost
+    }
+
+    /// Waits for all copies of these messages of one session, and delivers those for members without a queue, in order.
+    pub(crate) async fn settle_all(node: &Arc<Node>, mut passings: Vec<Self>) -> Settled {
+        let lost = Self::ask_and_send(node, &mut passings).await;
+        let mut settled = Settled { done: Vec::new(), lost, failed: Vec::new(), result: Ok(()) };
         for mut passing in passings {
             for (mut handover, attempt) in std::mem::take(&mut passing.under_way) {
                 match handover.finish(node, attempt).await {

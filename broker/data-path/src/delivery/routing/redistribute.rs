@@ -134,7 +134,7 @@ impl Member {
             let (inbox, seq) = (self.inbox.clone(), copy_number(entry.seq, copy));
             let (giver, origin) = ((inbox.clone(), self.session), Origin::Left { inbox, giver: self.giver, seq });
             let (message, doubt) = (Arc::clone(message), Doubt::default());
-            let handover = Handover { giver, origin, group, message, candidates, doubt };
+            let handover = Handover { giver, origin, group, message, candidates, doubt, unwilling: Default::default() };
             lost -= u64::from(passing.begin(node, handover));
         }
         (passing, lost)

@@ -7,6 +7,7 @@ use super::{DeliveryPath, Picked, Receivers};
 use crate::delivery::batch::BatchTarget;
 use crate::delivery::node::Node;
 use crate::delivery::receipt::Receipt;
+use crate::delivery::remote::Unwilling;
 use base_types::{ClientKey, Message, NodeId, QoS, SharedFilter, TenantId};
 use inbox_api::GroupId;
 use std::sync::Arc;
@@ -19,6 +20,8 @@ pub(crate) struct Search<'a> {
     /// Nodes that did not answer, or have lost the connection of the chosen member. Their persistent members are chosen
     /// only if a queue gets the message.
     pub(crate) silent: &'a [NodeId],
+    /// Set if other nodes were asked which of their members would take the message.
+    pub(crate) unwilling: Option<&'a Unwilling>,
     /// Set while the acknowledgement of the message waits for the search.
     pub(crate) receipt: Option<&'a Receipt>,
 }
