@@ -46,6 +46,7 @@ use std::collections::HashMap;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
+use tokio::sync::oneshot;
 use tracing::debug;
 use unconfirmed::{Unconfirmed, ask_until_settled};
 
@@ -78,6 +79,14 @@ pub struct OtherNodes {
 struct Peer {
     node: NodeRun,
     unconfirmed: Arc<Unconfirmed>,
+    /// Ends when the answer to the latest [`Offer`] has been handled.
+    latest_offer: Arc<Mutex<Option<oneshot::Receiver<()>>>>,
+}
+
+impl Peer {
+    fn new(node: NodeRun) -> Self {
+        Self { node, unconfirmed: Arc::default(), latest_offer: Arc::default() }
+    }
 }
 
 impl OtherNodes {
@@ -127,9 +136,9 @@ impl OtherNodes {
     pub fn set_alive(&self, nodes: impl Iterator<Item = NodeRun>) {
         let mut known = self.known.lock();
         let mut peer = |node: NodeRun| {
-            let peer = known.entry(node.node).or_insert_with(|| Peer { node, unconfirmed: Arc::default() });
+            let peer = known.entry(node.node).or_insert_with(|| Peer::new(node));
             if peer.node != node {
-                *peer = Peer { node, unconfirmed: Arc::default() };
+                *peer = Peer::new(node);
             }
             peer.clone()
         };
@@ -216,7 +225,8 @@ impl OtherNodes {
         }
     }
 
-    /// Sends a batch with a message for a shared subscription, and waits for the answer in a task.
+    /// Sends a batch with a message for a shared subscription, and waits for the answer in a task. The answers of a
+    /// node are handled in order, so that the next members get the messages in order too.
     fn call(&self, node: &Arc<Node>, offer: Offer, count: u32) {
         let (node, to, bytes) = (Arc::clone(node), offer.to, offer.body.len());
         let Some(peer) = self.alive.load().get(&to).cloned() else {
@@ -225,8 +235,13 @@ impl OtherNodes {
         };
         peer.unconfirmed.bytes.fetch_add(bytes, Ordering::Relaxed);
         let call = self.mesh.call(to, Lane::Data, Service::LIVE, offer.body.clone(), DEADLINE);
+        let (handling, latest) = oneshot::channel();
+        let earlier = peer.latest_offer.lock().replace(latest);
         critical("shared delivery").spawn(async move {
             let answer = call.await;
+            if let Some(earlier) = earlier {
+                drop(earlier.await);
+            }
             peer.unconfirmed.bytes.fetch_sub(bytes, Ordering::Relaxed);
             match answer {
                 Ok(missed) if missed.is_empty() => {}
@@ -236,6 +251,7 @@ impl OtherNodes {
                     offer.redirect(&node, if error.maybe_done() { Answer::Unknown } else { Answer::NotSent });
                 }
             }
+            drop(handling);
         });
     }
 }

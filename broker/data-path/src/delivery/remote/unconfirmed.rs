@@ -114,7 +114,7 @@ impl Unconfirmed {
 }
 
 /// Asks a node how many messages have arrived, until each message is confirmed or counted as lost.
-pub(super) async fn ask_until_settled(mesh: Arc<dyn Mesh>, node: Arc<Node>, Peer { node: to, unconfirmed }: Peer) {
+pub(super) async fn ask_until_settled(mesh: Arc<dyn Mesh>, node: Arc<Node>, Peer { node: to, unconfirmed, .. }: Peer) {
     let mut pause = ASK_AFTER;
     loop {
         let _ = tokio::time::timeout(pause, unconfirmed.much_sent.notified()).await;
