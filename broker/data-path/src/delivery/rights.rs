@@ -117,7 +117,7 @@ impl Node {
                 names.iter().any(|it| self.access.allows_will(it, rules, listener, will)) && !self.are_banned(names)
             }
             None => {
-                let names = self.prefer_listed(self.principals(client, owner));
+                let names = self.prefer_listed(self.will_names(client, owner));
                 names.iter().any(allows) && !self.are_banned(names)
             }
         };
@@ -149,7 +149,7 @@ impl Node {
     /// Returns the client under the name with which it has set its will, or under several if the will doesn't tell.
     /// The other names of a renamed user must not get the will past a rule or a ban.
     fn will_authors(&self, client: &ClientKey, owner: &ByteString, rules: WillRules, tag: u32) -> Vec<Principal> {
-        let mut names = self.principals(client, owner);
+        let mut names = self.will_names(client, owner);
         if let WillRules::ClusterUser(incarnation) = rules {
             names.retain(|it| self.access.has_cluster_user(it, incarnation));
         } else if names.iter().any(|it| name_tag(it) == tag) {
@@ -158,6 +158,13 @@ impl Node {
         } else if rules == WillRules::Listed {
             names = self.prefer_listed(names);
         }
+        names
+    }
+
+    /// Like [`Self::principals`], but a user doesn't count as anonymous while a listener of another node has users.
+    fn will_names(&self, client: &ClientKey, owner: &ByteString) -> Vec<Principal> {
+        let mut names = self.principals(client, owner);
+        names.retain(|it| it.user.is_some() || owner.is_empty() || !self.access.has_users_elsewhere());
         names
     }
 

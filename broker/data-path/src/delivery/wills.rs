@@ -398,6 +398,21 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn a_node_without_users_applies_the_rules_of_a_user_from_another_nodes_listener_to_its_will() {
+        let cluster = Cluster::start(1).await;
+        let node = &cluster.members[0].node;
+        let _device = cluster.connect(0, Connect { will: Some(will()), ..persistent(Version::V5, "meter-7") }).await;
+        let id = ClientKey { tenant: TenantId::default(), client: ClientId::new("meter-7").unwrap() };
+        let pending = node.inbox.view(&id, 0, 0).unwrap().unwrap().will.unwrap();
+        let rules = "rules: [{deny: publish, users: ann, topics: state}, {allow: all, topics: state}]";
+        node.access.set_cluster_rules(ClusterRules::parse(rules).unwrap());
+        node.access.compare_with(&[], &[serde_json::from_str(r#"{"with_users": ["secure"]}"#).unwrap()]);
+        let may_publish =
+            |owner: &str| node.may_publish_will(&id, &PendingWill { owner: owner.into(), ..pending.clone() });
+        assert_eq!(["ann", "bob", ""].map(may_publish), [false, true, true]);
+    }
+
+    #[tokio::test]
     async fn a_will_that_is_gone_when_its_permit_arrives_is_not_published() {
         let cluster = Cluster::start(2).await;
         let (node, routes) = (&cluster.members[0].node, &cluster.members[0].to_confirm);
