@@ -256,3 +256,25 @@ async fn a_listener_that_only_another_node_has_keeps_the_sessions_of_its_clients
     here.compare_with(&[], &[plain.layout()]);
     assert!(!here.may_adopt_anonymous(&ann), "the listeners inherit the settings of their node");
 }
+
+#[tokio::test]
+async fn a_local_user_may_adopt_its_session_if_another_node_has_one_more_listener_with_the_same_settings() {
+    let files = Files::new(&[("ann", "a")], None);
+    let open = |anonymous, listener: &str| {
+        Access::open(AccessConfig { anonymous, plain_listeners: vec![listener.to_owned()], ..files.config.clone() })
+            .unwrap()
+    };
+    for (own, theirs, may_adopt) in [
+        (Anonymous::OnlyLocal, Anonymous::OnlyLocal, true),
+        (Anonymous::OnlyLocal, Anonymous::Always, false),
+        (Anonymous::Never, Anonymous::OnlyLocal, false),
+    ] {
+        let here = open(own, "tcp");
+        here.compare_with(&[], &[open(theirs, "extra").layout()]);
+        assert_eq!(
+            here.may_adopt_anonymous(&connected(&here, "tcp", Some("ann")).await),
+            may_adopt,
+            "{own:?} {theirs:?}"
+        );
+    }
+}

@@ -3,6 +3,7 @@
 //! owner, although only some nodes have the owner's listener.
 
 use super::Access;
+use crate::Anonymous;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -17,6 +18,8 @@ pub struct Layout {
     setups: RulesBySetup,
     /// Names of the listeners that accept anonymous clients.
     with_anonymous: BTreeSet<String>,
+    /// Those of them that have the node's settings, if these have users and accept only local anonymous clients.
+    only_local: BTreeSet<String>,
     /// Names of the listeners that have users.
     with_users: BTreeSet<String>,
     /// Whether its files had other rules than those of this node. An edit that it misses while it is down doesn't
@@ -34,9 +37,7 @@ impl Layout {
     /// Returns whether both have the same listeners and rules, whatever they were compared with.
     #[must_use]
     pub fn is_same(&self, other: &Self) -> bool {
-        self.setups == other.setups
-            && self.with_anonymous == other.with_anonymous
-            && self.with_users == other.with_users
+        *self == Self { had_other_rules: self.had_other_rules, ..other.clone() }
     }
 }
 
@@ -80,9 +81,14 @@ impl Access {
         Layout {
             setups: self.rules_by_setup(),
             with_anonymous: names(Self::accepts_anonymous),
+            only_local: names(Self::is_only_local),
             with_users: names(Self::names_clients),
             had_other_rules: false,
         }
+    }
+
+    fn is_only_local(&self) -> bool {
+        self.listener.is_none() && self.anonymous == Anonymous::OnlyLocal && self.names_clients()
     }
 
     fn listener_names(&self) -> impl Iterator<Item = &String> {
@@ -96,11 +102,14 @@ impl Access {
             || layouts.iter().any(|it| it.had_other_rules || it.setups.keys().any(|setup| !own.contains_key(setup)));
         self.comparison.lacks_rules.store(lacks_rules, Ordering::Relaxed);
         // If both nodes have a listener, a rolling restart is changing its settings, and each node follows its own.
-        let lacks = |names: fn(&Layout) -> &BTreeSet<String>| {
-            layouts.iter().flat_map(names).any(|name| self.listener_names().all(|own| own != name))
-        };
-        self.comparison.lacks_anonymous.store(lacks(|it| &it.with_anonymous), Ordering::Relaxed);
-        self.comparison.lacks_users.store(lacks(|it| &it.with_users), Ordering::Relaxed);
+        let lacks = |name: &String| self.listener_names().all(|own| own != name);
+        let lacks_anonymous = layouts.iter().any(|it| {
+            let has_same_settings = |name: &String| self.is_only_local() && it.only_local.contains(name);
+            it.with_anonymous.iter().any(|name| lacks(name) && !has_same_settings(name))
+        });
+        self.comparison.lacks_anonymous.store(lacks_anonymous, Ordering::Relaxed);
+        let lacks_users = layouts.iter().flat_map(|it| &it.with_users).any(lacks);
+        self.comparison.lacks_users.store(lacks_users, Ordering::Relaxed);
         for access in self.everywhere() {
             let setup = access.setup();
             let is_missing = others.iter().any(|other| !other.contains_key(&setup));
