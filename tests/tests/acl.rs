@@ -79,22 +79,27 @@ fn the_acl_file_of_a_clients_own_node_decides() -> io::Result<()> {
 
 #[test]
 fn a_session_queues_what_only_a_node_without_an_acl_file_allows_while_that_is_down() -> io::Result<()> {
-    queue_for_node_that_is_down(None, 0)
+    queue_for_node_that_is_down(None, 0, true)
 }
 
 #[test]
 fn a_session_queues_what_only_the_acl_file_of_one_node_allows_while_that_is_down() -> io::Result<()> {
-    queue_for_node_that_is_down(Some("topic #\n"), 0)
+    queue_for_node_that_is_down(Some("topic #\n"), 0, true)
 }
 
 #[test]
 fn a_restarted_node_learns_the_last_rules_of_a_node_that_is_down_from_the_others() -> io::Result<()> {
-    queue_for_node_that_is_down(Some("topic #\n"), 1)
+    queue_for_node_that_is_down(Some("topic #\n"), 1, false)
+}
+
+#[test]
+fn a_restarted_node_learns_the_last_rules_of_a_node_that_gossip_has_forgotten() -> io::Result<()> {
+    queue_for_node_that_is_down(Some("topic #\n"), 1, true)
 }
 
 /// Restarts the last node with `its_rules`, and kills it once the `witness` has seen them. The first node is down
 /// meanwhile, unless it is the witness.
-fn queue_for_node_that_is_down(its_rules: Option<&str>, witness: usize) -> io::Result<()> {
+fn queue_for_node_that_is_down(its_rules: Option<&str>, witness: usize, restarts_witness: bool) -> io::Result<()> {
     const LIMIT: Duration = Duration::from_secs(120);
     let (net, scratch) = (Net::loopback(3), tempfile::tempdir()?);
     let with_file = |name: &str, rules: &str| {
@@ -123,11 +128,14 @@ fn queue_for_node_that_is_down(its_rules: Option<&str>, witness: usize) -> io::R
     wait_until("the node is known to be down", LIMIT, || {
         Ok(!cluster.run(witness, &["status"])?.1.contains("different access rules"))
     })?;
-    if witness == 0 {
-        cluster.kill(0)?;
-    }
     cluster.change_arguments(arguments);
-    cluster.launch(0)?;
+    if restarts_witness {
+        cluster.kill(witness)?;
+        cluster.launch(witness)?;
+    }
+    if witness != 0 {
+        cluster.launch(0)?;
+    }
     wait_until("a message is acknowledged", LIMIT, || {
         let publisher = Client::connect(cluster.mqtt(0), &Connect::clean(Level::V5, "publisher"));
         Ok(publisher.and_then(|mut it| it.publish("plant/x", "queued", 1, false)).is_ok_and(|code| code < 0x80))

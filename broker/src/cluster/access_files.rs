@@ -3,14 +3,14 @@
 //!
 //! Each node shares digests of its files by gossip ([`AccessDigests`]), which don't reveal the files.
 
-use super::known_nodes::KnownNode;
+use super::known_nodes::{KnownNode, KnownNodes};
 use super::status::Status;
 use base_cluster::{Cluster, Facts, Members};
 use base_types::NodeId;
 use management::Condition;
 use management::model::Alarm;
 use mqtt_auth::{Access, AccessDigests, Layout};
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,8 +20,18 @@ use tracing::warn;
 
 /// Gossip key of the digests of a node's users and access rules.
 const KEY: &str = "access-files";
+/// Gossip key of the [`Absent`] nodes that a node remembers.
+const ABSENT_KEY: &str = "absent-listeners";
 /// Interval at which the list of known nodes is read again, because it reports no changes.
 const LOOK_AGAIN: Duration = Duration::from_secs(1);
+
+/// Listeners of a node that is down. Gossip forgets such a node, and some of the others may have missed its last start.
+#[derive(PartialEq, Serialize, Deserialize)]
+struct Absent {
+    node: u64,
+    start: u64,
+    layout: Layout,
+}
 
 /// Shares the digests of this node's users and rules.
 pub(crate) fn publish(cluster: &Cluster, access: &Access) {
@@ -41,6 +51,7 @@ pub(crate) fn publish(cluster: &Cluster, access: &Access) {
 pub(crate) async fn compare_rules(status: Arc<Status>, access: Arc<Access>, stop: CancellationToken) {
     let cluster = &status.cluster;
     let (mut facts, mut members, mut compared) = (cluster.facts(), cluster.members(), Default::default());
+    let mut published = Vec::new();
     loop {
         let (members_now, facts_now) = (members.borrow_and_update().clone(), facts.borrow_and_update().clone());
         let known = status.known_nodes.all();
@@ -50,7 +61,16 @@ pub(crate) async fn compare_rules(status: Arc<Status>, access: Arc<Access>, stop
             layouts.extend(layout.map(|layout| (node, layout)));
         }
         layouts.retain(|node, _| !status.known_nodes.is_gone(*node, &members_now));
-        let all = (shared(&members_now, &facts_now), layouts.into_values().collect::<Vec<_>>());
+        let is_absent = |node| !is_live(&members_now, node) && !status.known_nodes.is_gone(node, &members_now);
+        let absent = remembered(&known, is_absent);
+        if absent != published {
+            if let Err(error) = cluster.publish(ABSENT_KEY, json!(absent).to_string()) {
+                warn!(%error, "this node can't share the listeners of the nodes that are down; evict those that won't return");
+            }
+            published = absent;
+        }
+        let layouts = layouts.into_values().chain(reported(&members_now, &facts_now, &known, is_absent));
+        let all = (shared(&members_now, &facts_now), layouts.collect::<Vec<_>>());
         if all != compared {
             let others = all.0.iter().filter(|(node, _)| **node != cluster.me().node);
             let setups = others.filter_map(|(_, value)| serde_json::from_value(value["setups"].clone()).ok());
@@ -66,6 +86,23 @@ pub(crate) async fn compare_rules(status: Arc<Status>, access: Arc<Access>, stop
     }
 }
 
+fn is_live(members: &Members, node: NodeId) -> bool {
+    node == members.me || members.get(node).is_some_and(|member| member.state.is_live())
+}
+
+fn remembered(known: &KnownNodes, is_absent: impl Fn(NodeId) -> bool) -> Vec<Absent> {
+    let absent = known.values().filter(|it| is_absent(it.run.node) && it.layout != Layout::default());
+    absent.map(|it| Absent { node: it.run.node.0, start: it.run.incarnation.0, layout: it.layout.clone() }).collect()
+}
+
+/// Returns the listeners of absent nodes that the other live nodes remember, unless this node knows a later start.
+fn reported(members: &Members, facts: &Facts, known: &KnownNodes, is_absent: impl Fn(NodeId) -> bool) -> Vec<Layout> {
+    let of = |node| serde_json::from_slice::<Vec<Absent>>(facts.get(node, ABSENT_KEY)?).ok();
+    let reports = members.live_peers().filter_map(|member| of(member.run.node)).flatten();
+    let is_current = |it: &Absent| known.get(&NodeId(it.node)).is_none_or(|known| known.run.incarnation.0 <= it.start);
+    reports.filter(|it| is_absent(NodeId(it.node)) && is_current(it)).map(|it| it.layout).collect()
+}
+
 /// Returns the listeners of a node, if gossip has its rules and those of this node. A node that is down keeps its
 /// `known` layout, unless it changed while this node was away.
 pub(super) fn layout_of(members: &Members, facts: &Facts, node: NodeId, known: Option<&KnownNode>) -> Option<Layout> {
@@ -75,9 +112,8 @@ pub(super) fn layout_of(members: &Members, facts: &Facts, node: NodeId, known: O
     }
     let of = |node| serde_json::from_slice::<Shared>(facts.get(node, KEY)?).ok().map(|shared| shared.layout);
     let (theirs, run) = (of(node)?, facts.of(node)?.run());
-    let is_live = members.get(node).is_some_and(|member| member.state.is_live());
     let is_news = known.is_none_or(|known| known.run <= run && !known.layout.is_same(&theirs));
-    Some(theirs.compared(&of(members.me)?)).filter(|_| is_live || is_news)
+    Some(theirs.compared(&of(members.me)?)).filter(|_| is_live(members, node) || is_news)
 }
 
 impl Status {

@@ -12,7 +12,8 @@ use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 
 impl Tls {
-    /// Performs the handshake with a client. Reads and writes fail once its certificate is revoked or its CA is removed.
+    /// Performs the handshake with a client. Reads and writes fail once its certificate is revoked or its CA is
+    /// removed.
     ///
     /// # Errors
     ///
