@@ -304,7 +304,10 @@ pub(super) static KINDS: &[Kind] = &[
         "deny-worker",
         Access,
         revocations::deny_worker,
-        &[("jobs", &["live", "queued", "in-power-cut", "at-renewal", "at-qos-0", "before-crash", "retried"])],
+        &[(
+            "jobs",
+            &["live", "queued", "in-power-cut", "at-renewal", "at-qos-0", "before-crash", "retried", "past-clean"],
+        )],
     ),
     action("try-hostile-names", Access, names::probe, &[]),
     action(

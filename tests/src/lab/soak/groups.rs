@@ -500,6 +500,37 @@ pub(super) fn deny_before_crash(site: &mut Site<'_>) -> io::Result<()> {
     group.collect(site, &[WORKER], |_, _| Ok(Vec::new()))
 }
 
+/// Kills the node of a denied member while it passes on its queue. A clean member on another node is denied the jobs
+/// too, so the offline worker must get them all.
+pub(super) fn pass_denied_clean_member(site: &mut Site<'_>) -> io::Result<()> {
+    const MEMBERS: &[&str] = &[DENIED[0], WORKER];
+    let group = site.without_fault(|site| {
+        let group = Group::without_worker(site, Group::connect_before_denial)?;
+        site.insist(&["tenant", "set", &group.tenant, "SessionInboxSize=1000000"])?;
+        group.queue(site, 2_000)?;
+        group.add_member(site, 2, Group::connect_worker)?;
+        let nodes = site.draw_members(2);
+        let [here, there] = [nodes[0], nodes[nodes.len() - 1]].map(|node| site.cluster.mqtt(node));
+        let _clean = group.retry(site, move |group, _, _| {
+            let jwt = group.jwt(DENIED[1], TOPIC);
+            let mut member =
+                Client::connect(there, &Connect { jwt: Some(&jwt), ..Connect::clean(Level::V5, DENIED[1]) })?;
+            join(&mut member, 1).map(|()| member)
+        })?;
+        site.pass(TAKES_EFFECT)?;
+        // `Site::retry` would return too late for the crash.
+        let mut member = Err(io::Error::other("no attempt"));
+        site.until(TIMEOUT, |_| {
+            member = group.connect_denied(here, DENIED[0]);
+            Ok(member.as_ref().err().map(ToString::to_string))
+        })?;
+        thread::sleep(Duration::from_millis(20 + site.random.below(40)));
+        site.strike(FaultKind::Kill, nodes[0], site.tolerable(Duration::from_secs(5)))?;
+        site.end_fault().map(|()| group)
+    })?;
+    group.collect(site, MEMBERS, |group, mqtt| Ok(vec![group.connect_denied(mqtt, DENIED[0])?]))
+}
+
 /// Lets the only member renew its JWT at a cut-off node, which has read its jobs and does not know that the worker has
 /// joined. The new JWT denies the jobs, so the worker must get them all.
 pub(super) fn deny_at_renewal(site: &mut Site<'_>) -> io::Result<()> {

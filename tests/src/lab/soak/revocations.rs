@@ -423,6 +423,9 @@ pub(super) fn deny_worker(site: &mut Site<'_>) -> io::Result<()> {
     if site.step.is("jobs", "at-renewal") {
         return super::groups::deny_at_renewal(site);
     }
+    if site.step.is("jobs", "past-clean") {
+        return super::groups::pass_denied_clean_member(site);
+    }
     if matches!(site.step.get("jobs"), "before-crash" | "retried") {
         return super::groups::deny_before_crash(site);
     }
