@@ -100,7 +100,7 @@ impl Removals {
         if now.since(at) < KEEP_MS && self.latest.0 - self.expired.0 < REMOVALS_MAX {
             return Ok(());
         }
-        for key in hashes.chunks_exact(HASH_LEN).map(Key::of_hash) {
+        for key in hashes.as_chunks::<HASH_LEN>().0.iter().map(|hash| Key::of_hash(hash)) {
             if Tombstone::find(&key, space)?.is_some_and(|it| it.revision == oldest) {
                 space.delete(&key.0);
             }

@@ -141,7 +141,7 @@ impl World {
     fn round(&mut self, scenario: &Scenario, node: usize, reached: u8) {
         let reports = self.call(scenario, node, reached);
         let census = Census { of_version: self.record(node).plan.version, ..Census::default() };
-        let census = Some(&census).filter(|_| node == LEADER && self.record(node).term == Term::default());
+        let census = (node == LEADER && self.record(node).term == Term::default()).then_some(&census);
         let effects = self.step(node, Event::Round { asked_at: NOW, reports: &reports, census });
         let term = self.record(node).term;
         match effects.into_iter().flatten().next() {

@@ -143,7 +143,7 @@ impl Client {
         if overdue {
             self.session.break_chains();
         }
-        self.queue.refuse(Some(then).filter(|_| !overdue), &MutateError::NoLeader);
+        self.queue.refuse((!overdue).then_some(then), &MutateError::NoLeader);
         self.session.give_up(Some(then));
     }
 

@@ -111,7 +111,7 @@ impl Replica {
         }
         let (_, purged) = self.log.marks();
         let here = self.log.entries(fork.index, fork.index + 1).ok()?.first().map(|entry| entry.log_id);
-        Some(fork).filter(|_| here == Some(fork) || purged.is_some_and(|purged| purged.index >= fork.index))
+        (here == Some(fork) || purged.is_some_and(|purged| purged.index >= fork.index)).then_some(fork)
     }
 
     /// Checks whether the Raft log contains commands that are not yet applied and may add data.

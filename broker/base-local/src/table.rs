@@ -50,7 +50,7 @@ fn address(text: &str) -> Option<SocketAddr> {
         8 => Ipv4Addr::from(number(0)?).into(),
         32 => {
             let mut bytes = [0; 16];
-            for (part, at) in bytes.chunks_exact_mut(4).zip([0, 8, 16, 24]) {
+            for (part, at) in bytes.as_chunks_mut::<4>().0.iter_mut().zip([0, 8, 16, 24]) {
                 part.copy_from_slice(&number(at)?);
             }
             Ipv6Addr::from(bytes).to_canonical()

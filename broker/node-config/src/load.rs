@@ -381,7 +381,7 @@ impl Loader {
             Err(allowed) => {
                 let unit =
                     if allowed.starts_with("a whole number") && has_unit(value) { ", without a unit" } else { "" };
-                let value = Some(value).filter(|_| !is_secret);
+                let value = (!is_secret).then_some(value);
                 self.violate(path, value, source, format!("must be {allowed}{unit}"));
             }
         }

@@ -144,7 +144,7 @@ impl Agent {
             }
             let facts = cluster.facts().borrow().clone();
             for (node, bytes) in facts.iter().filter_map(|node| Some((node.run().node, node.get(RECORD)?))) {
-                let record = Some(bytes).filter(|_| seen.get(&node) != Some(bytes));
+                let record = (seen.get(&node) != Some(bytes)).then_some(bytes);
                 if let Some(record) = record.and_then(|bytes| serde_json::from_slice(bytes).ok())
                     && self.observe(Event::Told(&record)).await
                 {

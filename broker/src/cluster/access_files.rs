@@ -113,7 +113,7 @@ pub(super) fn layout_of(members: &Members, facts: &Facts, node: NodeId, known: O
     let of = |node| serde_json::from_slice::<Shared>(facts.get(node, KEY)?).ok().map(|shared| shared.layout);
     let (theirs, run) = (of(node)?, facts.of(node)?.run());
     let is_news = known.is_none_or(|known| known.run <= run && !known.layout.is_same(&theirs));
-    Some(theirs.compared(&of(members.me)?)).filter(|_| is_live(members, node) || is_news)
+    (is_live(members, node) || is_news).then_some(theirs.compared(&of(members.me)?))
 }
 
 impl Status {

@@ -303,7 +303,7 @@ fn replica_view(r: &mut Reader) -> Result<ReplicaView, WireError> {
     };
     let changing = r.u8()? != 0;
     let has_leader = r.u8()? != 0;
-    let leader = Some(replica_id(r)?).filter(|_| has_leader);
+    let leader = has_leader.then_some(replica_id(r)?);
     let mut members = || -> Result<BTreeMap<ReplicaId, NodeId>, WireError> {
         (0..r.varint()?).map(|_| Ok((replica_id(r)?, NodeId(fixed(r)?)))).collect()
     };

@@ -165,7 +165,7 @@ impl Nodes {
     pub(super) fn address_of(&self, node: NodeId) -> Option<String> {
         match &self.status {
             Some(status) => status.address_of(node).map(|address| address.to_string()),
-            None => Some(self.me.address.clone()).filter(|_| node == self.node.run.node),
+            None => (node == self.node.run.node).then(|| self.me.address.clone()),
         }
     }
 

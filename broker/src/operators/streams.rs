@@ -250,7 +250,7 @@ impl Nodes {
 
 /// Returns the subject of an alarm about a stream, and the arguments that name the stream in a command.
 fn names(Stream { tenant, name, .. }: &Stream) -> (String, String) {
-    let tenant = Some(tenant.as_str()).filter(|_| *tenant != TenantId::default());
+    let tenant = (*tenant != TenantId::default()).then_some(tenant.as_str());
     let subject = tenant.map_or_else(|| format!("stream {name}"), |tenant| format!("stream {tenant}/{name}"));
     (subject, format!("{}{}", shell(name.as_str()), tenant_option(tenant)))
 }

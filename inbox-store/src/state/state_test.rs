@@ -507,7 +507,7 @@ impl World {
                     set_aside: Vec::new(),
                     done: done.iter().map(|n| base + n).collect(),
                     received: received.iter().map(|n| base + n).collect(),
-                    sent_upto: Some(base + sent).filter(|_| *sent > 0),
+                    sent_upto: (*sent > 0).then_some(base + sent),
                     released_inbound: released.iter().map(|&id| PacketId::new(id).unwrap()).collect(),
                 };
                 let mark = if *late { 1 } else { self.commands + 2 };

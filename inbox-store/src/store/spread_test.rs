@@ -172,9 +172,9 @@ impl Cluster {
     /// Checks that all replicas have the same keys, and that each state equals one that is rebuilt from these keys.
     fn check(&self) {
         for (range, group) in self.groups.iter().enumerate() {
-            for node in 0..NODES {
+            for (node, handles) in self.handles.iter().enumerate() {
                 assert_eq!(group.space(node), group.space(0), "node {node} has other keys than node 0");
-                let state = self.handles[node][range].shared.state.lock();
+                let state = handles[range].shared.state.lock();
                 let mut rebuilt = crate::state::State::new(state.config().clone());
                 rebuilt.reset(&group.space(node)).unwrap();
                 assert_eq!(rebuilt.digest(), state.digest(), "node {node} has another state than its keys");

@@ -514,7 +514,7 @@ fn describe(keys: &dyn KvRead, id: ClientKey, record: &InboxRecord) -> Result<In
         detached_at: match record.holder {
             Holder::Attached(_) => None,
             // A paused session has not aged since its import, however long ago that was.
-            Holder::DetachedAt(at) => Some(at).filter(|_| record.pause.is_none()),
+            Holder::DetachedAt(at) => record.pause.is_none().then_some(at),
         },
         // Entries may have been queued after the cursor was written, but fewer than `EVERY`.
         next: queue.as_ref().map_or(1, |cursor| cursor.seqs.next()) + EVERY,

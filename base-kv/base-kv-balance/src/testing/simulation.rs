@@ -93,8 +93,8 @@ fn halves_that_each_made_the_range_become_one() {
             world.start(node);
         }
         run(&mut world, Duration::from_secs(30));
-        for node in 0..nodes {
-            world.nodes[node].part = 0;
+        for node in &mut world.nodes[..nodes] {
+            node.part = 0;
         }
         assert_settled(&mut world, seed);
         assert_eq!(world.made - world.archived, 1, "seed {seed}");

@@ -204,7 +204,7 @@ async fn round(cluster: &Cluster, seed: u64) {
     publisher.settle().await;
     let Publisher { newest: (newest, retained), acts, .. } = publisher;
     for subscriber in &mut subscribers {
-        let newest = Some(&newest).filter(|_| !subscriber.is_recent || retained);
+        let newest = (!subscriber.is_recent || retained).then_some(&newest);
         let (mut values, name) = (subscriber.values(newest).await, &subscriber.name);
         assert!(newest.is_none() || values.last() == newest, "{name} got {values:?} of {acts:?}, seed {seed}");
         // Several Raft groups order the queues and the retained messages of a cluster. So a new session may get a value

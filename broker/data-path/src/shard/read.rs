@@ -259,7 +259,7 @@ impl Shard {
                 // A client that sends a large packet over a slow line can't send a PINGREQ meanwhile.
                 conn.session.progress(at.now);
                 let has_metered = self.decode(conn, &mut buffer, step);
-                let tenant = Some(&conn.identity.tenant).filter(|_| is_claimed && has_metered);
+                let tenant = (is_claimed && has_metered).then_some(&conn.identity.tenant);
                 let pause = tenant.and_then(|tenant| tenant.count_read(self.index, at.now, count as u64));
                 let delay = pause.map_or(delay, |pause| delay.max(self.hold_back(conn, at.now, pause, buffer.first())));
                 // The client does not have to make up for the delay by the bandwidth limit.
