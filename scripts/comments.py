@@ -3,8 +3,6 @@
 
 `scripts/comments.py --wrap` breaks the lines that are too long; rustfmt leaves comments alone."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

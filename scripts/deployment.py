@@ -6,8 +6,6 @@
 The chart meets real etcd, kube-apiserver and kube-controller-manager, but no kubelet: this script sets the state of the
 pods, and runs the commands of containers as plain processes. `make setup` installs the programs."""
 
-from __future__ import annotations
-
 import base64
 import json
 import os
@@ -27,7 +25,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from http.client import HTTPConnection, HTTPSConnection
 from pathlib import Path
 from secrets import token_hex
-from typing import Any, TypeVar
+from typing import Any
 
 ROOT = Path(__file__).resolve().parent.parent
 CHART = ROOT / "conf/helm"
@@ -40,7 +38,6 @@ ZONE = "topology.kubernetes.io/zone"
 GROUPS = {"statefulsets": "apis/apps/v1", "cronjobs": "apis/batch/v1"}
 
 Json = dict[str, Any]
-T = TypeVar("T")
 
 
 class Failed(Exception):
@@ -61,7 +58,7 @@ def expect_in(part: str, text: str) -> None:
         raise Failed(f"{part!r} is missing in:\n{text}")
 
 
-def until(what: str, condition: Callable[[], T | None]) -> T:
+def until[T](what: str, condition: Callable[[], T | None]) -> T:
     """Waits until the condition returns a true value, and returns that."""
     deadline = time.monotonic() + PATIENCE
     while time.monotonic() < deadline:

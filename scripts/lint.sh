@@ -12,7 +12,7 @@ skip() {
 
 python3 scripts/comments.py
 
-tests/.venv/bin/ruff check --quiet --no-cache --target-version py39 --line-length 120 --select B,E,F,I,SIM,UP --ignore UP045 \
+tests/.venv/bin/ruff check --quiet --no-cache --target-version py315 --line-length 120 --select B,E,F,I,SIM,UP \
   scripts tests/clients examples
 for folder in scripts tests/clients examples/recover-when-told; do
   tests/.venv/bin/mypy --strict --allow-untyped-calls --no-error-summary --cache-dir /dev/null "$folder"

@@ -21,7 +21,7 @@ class Processor:
         self.emulator = shutil.which(f"qemu-{name}-static") or shutil.which(f"qemu-{name}") or ""
 
     @classmethod
-    def of(cls, program: Path) -> "Processor":
+    def of(cls, program: Path) -> Processor:
         """Returns the processor for which a program is compiled."""
         with program.open("rb") as file:
             number = int.from_bytes(file.read(20)[18:], "little")

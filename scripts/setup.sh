@@ -68,7 +68,7 @@ install_kubernetes() {
 }
 
 install_python() {
-  local packages="playwright==1.66.1 paho-mqtt==2.1.0 psycopg==3.3.11 psycopg-binary==3.3.11 ruff==0.17.8 mypy==2.5.0"
+  local packages="playwright==1.66.1 paho-mqtt==2.2.0 psycopg==3.3.11 psycopg-binary==3.3.11 ruff==0.17.9 mypy==2.5.0"
   [ "$(cat tests/.venv/packages 2>/dev/null)" != "$packages" ] || return 0
   echo "Installing $packages into tests/.venv." >&2
   rm -rf tests/.venv

@@ -6,8 +6,6 @@
 The first run installs the clients into .cache, with go, mvn and npm. Their workers and versions are in
 tests/clients."""
 
-from __future__ import annotations
-
 import json
 import os
 import random
@@ -65,8 +63,8 @@ def paho_go() -> Worker:
 
 def hivemq() -> Worker:
     needs("mvn", "javac", "java")
-    copy = "org.apache.maven.plugins:maven-dependency-plugin:3.8.1:copy-dependencies -DoutputDirectory=lib"
-    folder = install("hivemq_worker", f"mvn --batch-mode --quiet {copy}", "javac -cp lib/* Worker.java")
+    copy = "org.apache.maven.plugins:maven-dependency-plugin:3.11.0:copy-dependencies -DoutputDirectory=lib"
+    folder = install("hivemq_worker", f"mvn --batch-mode --quiet {copy}", "javac --release 25 -cp lib/* Worker.java")
     return lambda *arguments: ["java", "-cp", f"{folder}:{folder}/lib/*", "Worker", *arguments]
 
 

@@ -5,8 +5,6 @@ A first build counts which branches the program takes under the loads of the ben
 for the second build. The script needs `rustup component add llvm-tools`, and sends the loads only to this machine.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import shutil

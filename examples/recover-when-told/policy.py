@@ -11,12 +11,10 @@ A node runs this program if its configuration names it:
 `hermod balancer schema` describes each question and answer; docs/balancers.md is the manual.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from pathlib import Path
-from typing import Optional, TypedDict
+from typing import TypedDict
 
 
 class LostRange(TypedDict):
@@ -24,9 +22,9 @@ class LostRange(TypedDict):
 
     range: str
     config: int
-    best: Optional[str]
-    bestNode: Optional[str]
-    refusal: Optional[str]
+    best: str | None
+    bestNode: str | None
+    refusal: str | None
 
 
 class Question(TypedDict):

@@ -3,6 +3,9 @@
   <groupId>hermod</groupId>
   <artifactId>hivemq-worker</artifactId>
   <version>0</version>
+  <prerequisites>
+    <maven>3.10</maven>
+  </prerequisites>
   <dependencies>
     <dependency>
       <groupId>com.hivemq</groupId>
