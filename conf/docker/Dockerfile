@@ -2,7 +2,7 @@
 #
 #   docker build -f conf/docker/Dockerfile -t hermod --build-arg HERMOD_COMMIT="$(git rev-parse --short=10 HEAD)" .
 
-FROM rust:1-bookworm AS build
+FROM rust:1.100-bookworm AS build
 ARG HERMOD_COMMIT=""
 WORKDIR /src
 COPY . .

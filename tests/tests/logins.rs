@@ -2,13 +2,13 @@
 
 use base64ct::{Base64UrlUnpadded, Encoding};
 use hermod_tests::wire::{Connect, Level, Will};
-use hermod_tests::{Client, Node, NodeSetup, Tool, free_port, hermod, login_service, loopback, wait_until};
+use hermod_tests::{Client, Node, NodeSetup, Tool, free_port, hermod, login_service, loopback, tls_client, wait_until};
 use rcgen::{
     BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair, PKCS_ED25519, PublicKeyData,
     SigningKey,
 };
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
-use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
+use rustls::{ClientConnection, RootCertStore, StreamOwned};
 use std::fs;
 use std::io::{self, BufRead, BufReader, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -168,7 +168,7 @@ fn a_certificate_names_the_user() -> io::Result<()> {
     let mut roots = RootCertStore::empty();
     roots.add(authority.der().clone()).map_err(io::Error::other)?;
     let key = PrivateKeyDer::try_from(key.serialize_der()).map_err(io::Error::other)?;
-    let config = ClientConfig::builder().with_root_certificates(roots);
+    let config = tls_client(roots)?;
     let config = config.with_client_auth_cert(vec![certificate], key).map_err(io::Error::other)?;
     let name = ServerName::try_from("localhost").map_err(io::Error::other)?;
     let session = ClientConnection::new(Arc::new(config), name).map_err(io::Error::other)?;

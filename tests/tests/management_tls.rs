@@ -1,6 +1,6 @@
 //! Tests of the HTTP port over TLS, with a certificate made for the test.
 
-use hermod_tests::{Node, NodeSetup, hermod, http_get, wait_until};
+use hermod_tests::{Node, NodeSetup, hermod, http_get, tls_client, wait_until};
 use rcgen::{
     BasicConstraints, CertificateParams, CertifiedIssuer, CertifiedKey, DnType, IsCa, KeyPair,
     generate_simple_self_signed,
@@ -52,7 +52,7 @@ impl Secure {
     fn client(&self) -> io::Result<ConfigBuilder<ClientConfig, WantsClientCert>> {
         let mut roots = RootCertStore::empty();
         roots.add(self.certificate.clone()).map_err(io::Error::other)?;
-        Ok(ClientConfig::builder().with_root_certificates(roots))
+        tls_client(roots)
     }
 
     fn connect(&self, config: ClientConfig) -> io::Result<StreamOwned<ClientConnection, TcpStream>> {

@@ -1,10 +1,10 @@
 //! Tests of MQTT over TLS and over secure WebSocket, with a certificate made for the test.
 
 use hermod_tests::wire::{Connect, Level};
-use hermod_tests::{Client, Node, NodeSetup, Program, Tool, free_port, lacks, loopback, script};
+use hermod_tests::{Client, Node, NodeSetup, Program, Tool, free_port, lacks, loopback, script, tls_client};
 use rcgen::{CertifiedKey, generate_simple_self_signed};
 use rustls::pki_types::{CertificateDer, ServerName};
-use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
+use rustls::{ClientConnection, RootCertStore, StreamOwned};
 use std::fs;
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -47,7 +47,7 @@ fn handshake(
     if let Some(trusted) = trusted {
         roots.add(trusted).map_err(io::Error::other)?;
     }
-    let config = ClientConfig::builder().with_root_certificates(roots).with_no_client_auth();
+    let config = tls_client(roots)?.with_no_client_auth();
     let name = ServerName::try_from("localhost").map_err(io::Error::other)?;
     let mut session = ClientConnection::new(Arc::new(config), name).map_err(io::Error::other)?;
     let mut stream = TcpStream::connect(to)?;

@@ -82,6 +82,7 @@ impl Tls {
         for authority in authorities {
             roots.add(authority)?;
         }
+        #[expect(deprecated, reason = "ring lacks post-quantum key exchange, see docs/decisions/dependencies.md")]
         let (roots, provider) = (Arc::new(roots), Arc::new(rustls::crypto::ring::default_provider()));
         let verifier =
             WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(&provider)).build()?;

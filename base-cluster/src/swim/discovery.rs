@@ -63,7 +63,7 @@ impl Swim {
         }
         let known = self.known(|peer| peer.node() == run.node);
         let welcome = Welcome { token: hello.token, peer: *self.foca.identity(), seen_as: from, known };
-        if let Ok(body) = postcard::to_stdvec(&welcome)
+        if let Ok(body) = postcard::to_vec(&welcome)
             && HEADER + body.len() + TAG <= length
         {
             let packet = self.seal.seal(Kind::Welcome, (run.node, salt), &body);
@@ -166,7 +166,7 @@ mod tests {
         let run = NodeRun { node: NodeId(u64::MAX), incarnation: Incarnation(u64::MAX) };
         let peer = Peer::new(run, u64::MAX, addr).evicted();
         let welcome = Welcome { token: u32::MAX, peer, seen_as: addr, known: Some(peer) };
-        assert_eq!(postcard::to_stdvec(&welcome).unwrap().len(), 138);
+        assert_eq!(postcard::to_vec(&welcome).unwrap().len(), 138);
         const { assert!(138 <= HELLO_LENGTH) };
     }
 }

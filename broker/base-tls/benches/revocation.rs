@@ -48,7 +48,7 @@ fn handshake(client: &Arc<ClientConfig>, server: &Arc<ServerConfig>) -> Duration
 }
 
 fn main() {
-    let (provider, root) = (Arc::new(ring::default_provider()), Party::new("root", 1, Kind::Authority, None));
+    let (provider, root) = (base_tls::provider(), Party::new("root", 1, Kind::Authority, None));
     let servers = LIST_SIZES.map(|size| {
         let (list, start) = (root.list(1, 10..10 + size), Instant::now());
         let verifier = Arc::new(verifier(&[&root], &[list]));

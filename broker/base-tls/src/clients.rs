@@ -5,7 +5,7 @@ use crate::legacy::{Version1, parse};
 use crate::limits::{Limits, parse_trusted};
 use crate::revocation::{ListExpiry, RevocationLists, Role};
 use rustls::client::danger::HandshakeSignatureValid;
-use rustls::crypto::{self, WebPkiSupportedAlgorithms, ring};
+use rustls::crypto::{self, WebPkiSupportedAlgorithms};
 use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::{
@@ -82,7 +82,7 @@ impl TrustedClients {
         let (revoked, unchecked) = (hierarchy.revoked(&lists, UnixTime::now()), hierarchy.unchecked(&lists));
         let gone = parsed.iter().zip(&revoked).filter(|(_, is_revoked)| **is_revoked);
         let withdrawn = gone.map(|(certificate, _)| certificate.subject().as_raw().to_vec()).collect();
-        let (subjects, algorithms) = (anchors.subjects(), ring::default_provider().signature_verification_algorithms);
+        let (subjects, algorithms) = (anchors.subjects(), crate::provider().signature_verification_algorithms);
         let (limits, removed) = (Limits::new(&parsed, &revoked), Vec::new());
         Ok(Self {
             authorities,

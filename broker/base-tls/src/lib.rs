@@ -19,3 +19,10 @@ pub use legacy::is_about_version_1;
 pub use own_chain::intermediates_of;
 pub use revocation::{ListExpiry, RevocationLists, UnusableList};
 pub use servers::TrustedServers;
+
+/// Returns the cryptography of all TLS connections with clients and services.
+#[must_use]
+#[expect(deprecated, reason = "ring lacks post-quantum key exchange, see docs/decisions/dependencies.md")]
+pub fn provider() -> std::sync::Arc<rustls::crypto::CryptoProvider> {
+    rustls::crypto::ring::default_provider().into()
+}

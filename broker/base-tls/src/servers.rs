@@ -3,7 +3,7 @@
 use crate::legacy::{Version1, check_validity, parse};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{WantsClientCert, verify_server_cert_signed_by_trust_anchor, verify_server_name};
-use rustls::crypto::{self, WebPkiSupportedAlgorithms, ring};
+use rustls::crypto::{self, WebPkiSupportedAlgorithms};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::{
@@ -27,7 +27,7 @@ impl TrustedServers {
     pub fn new(trusted: Vec<CertificateDer<'static>>) -> Self {
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(trusted.iter().cloned());
-        let algorithms = ring::default_provider().signature_verification_algorithms;
+        let algorithms = crate::provider().signature_verification_algorithms;
         Self { trusted, roots, accepts_legacy: false, algorithms }
     }
 
@@ -50,7 +50,7 @@ impl TrustedServers {
     /// # Errors
     /// Fails if rustls was built without these versions.
     pub fn config(self) -> Result<ConfigBuilder<ClientConfig, WantsClientCert>, Error> {
-        let config = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()));
+        let config = ClientConfig::builder_with_provider(crate::provider());
         Ok(config.with_safe_default_protocol_versions()?.dangerous().with_custom_certificate_verifier(Arc::new(self)))
     }
 

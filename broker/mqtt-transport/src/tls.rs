@@ -272,7 +272,7 @@ fn build(
     let key = private_key(key_file)?;
     let identity = |source| TlsError::Identity { cert_file: cert_file.clone(), key_file: key_file.clone(), source };
 
-    let builder = ServerConfig::builder_with_provider(Arc::new(ring::default_provider()))
+    let builder = ServerConfig::builder_with_provider(base_tls::provider())
         .with_protocol_versions(&[&rustls::version::TLS13, &rustls::version::TLS12])
         .map_err(identity)?;
     let clients = match (client_auth, trust_certs_file) {

@@ -114,7 +114,7 @@ impl Pki {
     }
 
     fn client(&self, identity: Option<&(CertificateDer<'static>, KeyPair)>) -> TlsConnector {
-        let config = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+        let config = ClientConfig::builder_with_provider(base_tls::provider())
             .with_safe_default_protocol_versions()
             .unwrap()
             .with_root_certificates(Arc::clone(&self.roots));
@@ -602,7 +602,7 @@ mod tls {
     async fn a_client_that_speaks_tls_1_2_at_most_is_served() {
         let pki = Pki::new();
         let server = Server::new(Kind::Tls(pki.server(ClientAuth::None)));
-        let config = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+        let config = ClientConfig::builder_with_provider(base_tls::provider())
             .with_protocol_versions(&[&rustls::version::TLS12])
             .unwrap()
             .with_root_certificates(Arc::clone(&pki.roots))

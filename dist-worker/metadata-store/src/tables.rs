@@ -243,7 +243,7 @@ fn tenant(bytes: &[u8]) -> Option<TenantId> {
 
 pub(crate) fn encode(value: &impl Serialize) -> Vec<u8> {
     // Postcard fails only for sequences of unknown length, which no stored type has.
-    postcard::to_stdvec(value).unwrap_or_default()
+    postcard::to_vec(value).unwrap_or_default()
 }
 
 fn decode<T: DeserializeOwned>(value: &[u8]) -> Result<T, KvError> {

@@ -11,7 +11,7 @@ use crate::txn::{Expect, Txn};
 use crate::{Feed, Head, Key, Row, Scope, Table, Touched, Version};
 use base_kv_api::{KvError, KvRead, Layer, Overlay, RangeClient, Visit, Writes};
 use bytes::Bytes;
-use parking_lot::{Mutex, RwLock};
+use parking_lot::{Mutex, RecursiveRwLock, RwLock};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
@@ -46,7 +46,7 @@ type UserWatcher = Box<dyn Fn(&Touched) + Send>;
 pub struct View {
     range: Arc<dyn RangeClient>,
     feed: Feed,
-    layers: RwLock<Layers>,
+    layers: RecursiveRwLock<Layers>,
     /// The rows of the cached tables, as the watchers know them.
     cache: RwLock<BTreeMap<Key, Row>>,
     /// Locked during a refresh, so that watchers get changes in order.
@@ -87,8 +87,13 @@ struct Followers {
 impl View {
     /// Creates the view. It trusts the replica if there is one already.
     pub(crate) fn new(range: Arc<dyn RangeClient>, feed: Feed) -> Self {
-        let view =
-            Self { range, feed, layers: RwLock::default(), cache: RwLock::default(), followers: Mutex::default() };
+        let view = Self {
+            range,
+            feed,
+            layers: RecursiveRwLock::default(),
+            cache: RwLock::default(),
+            followers: Mutex::default(),
+        };
         view.trust();
         view
     }
@@ -98,7 +103,7 @@ impl View {
     /// # Errors
     /// Fails while the replica is behind, or if the storage fails.
     pub fn read<T>(&self, with: impl FnOnce(Tables<'_>) -> Result<T, KvError>) -> Result<T, Unavailable> {
-        let layers = self.layers.read_recursive();
+        let layers = self.layers.read();
         self.read_base(&layers, |base| with(Tables(&Layer::new(base, &layers.pending))))
     }
 
@@ -107,7 +112,7 @@ impl View {
     /// # Errors
     /// Fails like [`Self::read`].
     pub fn read_committed<T>(&self, with: impl FnOnce(Tables<'_>) -> Result<T, KvError>) -> Result<T, Unavailable> {
-        self.read_base(&self.layers.read_recursive(), |base| with(Tables(base)))
+        self.read_base(&self.layers.read(), |base| with(Tables(base)))
     }
 
     /// Reads the rows of one moment, with or without the pending changes. Updates don't wait for `with`, so it may take
@@ -116,7 +121,7 @@ impl View {
     /// # Errors
     /// Fails like [`Self::read`].
     pub fn snapshot<T>(&self, with_pending: bool, with: impl FnOnce(Tables<'_>) -> T) -> Result<T, Unavailable> {
-        let mut layers = self.layers.read_recursive().clone();
+        let mut layers = self.layers.read().clone();
         if !with_pending {
             layers.pending = Writes::default();
         }
@@ -327,7 +332,7 @@ impl View {
 
     /// Reads the interim rows, whether or not they are in force.
     pub fn read_interim<T>(&self, with: impl FnOnce(Tables<'_>) -> T) -> T {
-        with(Tables(&Layer::new(&Empty, &self.layers.read_recursive().interim)))
+        with(Tables(&Layer::new(&Empty, &self.layers.read().interim)))
     }
 
     /// Deletes all interim rows. A replica without tables is then [`Unavailable`] until [`Self::resume_interim`].
@@ -346,7 +351,7 @@ impl View {
     /// Returns whether the replica is up to date, and has no tables.
     #[must_use]
     pub fn lacks_tables(&self) -> bool {
-        let trusted = self.layers.read_recursive().trusted.filter(|trusted| trusted.changes == 0);
+        let trusted = self.layers.read().trusted.filter(|trusted| trusted.changes == 0);
         trusted.is_some() && trusted == self.read_replica(|keys| self.position(keys)).ok()
     }
 
@@ -355,7 +360,7 @@ impl View {
     }
 
     fn has_other_lineage(&self) -> bool {
-        let trusted = self.layers.read_recursive().trusted.and_then(|trusted| trusted.lineage);
+        let trusted = self.layers.read().trusted.and_then(|trusted| trusted.lineage);
         trusted.zip(self.lineage()).is_some_and(|(trusted, now)| trusted != now)
     }
 
@@ -391,7 +396,7 @@ impl View {
 
     /// Applies the pending transactions to the current rows, and returns how the result differs from the cache.
     fn reload(&self, followers: &Followers, touched: &Touched) -> Result<Vec<Change>, Unavailable> {
-        let (position, writes, changes) = self.read_base(&self.layers.read_recursive(), |base| {
+        let (position, writes, changes) = self.read_base(&self.layers.read(), |base| {
             let mut writes = Writes::default();
             for txn in followers.honored() {
                 if Tables(base).has_decided(txn.id)? {

@@ -76,9 +76,9 @@ pub enum Refusal {
 
 /// Appends a value in the binary format of postcard, which is stable from its version 1.0 on.
 #[must_use]
-pub fn encode(value: &impl Serialize, out: Vec<u8>) -> Vec<u8> {
+pub fn encode(value: &impl Serialize, mut out: Vec<u8>) -> Vec<u8> {
     // This fails only for lists of unknown length, which no type here has.
-    postcard::to_extend(value, out).unwrap_or_default()
+    postcard::to_extend(value, &mut out).map(|()| out).unwrap_or_default()
 }
 
 /// Appends a value and its extension. With the default extension, the result is that of [`encode`], which older
@@ -111,7 +111,9 @@ pub fn decode_with<'a, T: Deserialize<'a>, E: Deserialize<'a> + Default>(bytes: 
 
 fn take<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<(T, &'a [u8]), WireError> {
     postcard::take_from_bytes(bytes).map_err(|error| match error {
-        postcard::Error::DeserializeUnexpectedEnd => WireError::Truncated,
+        postcard::DeserializerError::Decode(postcard::DecodeError::Pop(postcard::UnexpectedEnd)) => {
+            WireError::Truncated
+        }
         _ => WireError::Text("data of a stream"),
     })
 }

@@ -1,5 +1,6 @@
 //! Connection of a client: TCP, with TLS or WebSocket on top of it if the group of clients uses them.
 
+use crate::tls_client;
 use mio::net::TcpStream;
 use rustls::client::Resumption;
 use rustls::pki_types::{CertificateDer, ServerName};
@@ -30,7 +31,7 @@ impl Transport {
     pub fn tls(trusted: CertificateDer<'static>) -> io::Result<Self> {
         let mut roots = RootCertStore::empty();
         roots.add(trusted).map_err(io::Error::other)?;
-        Ok(Self::Tls(Arc::new(ClientConfig::builder().with_root_certificates(roots).with_no_client_auth())))
+        Ok(Self::Tls(Arc::new(tls_client(roots)?.with_no_client_auth())))
     }
 
     /// Returns the transport for one client. Like a device, the client resumes only its own TLS session.

@@ -3,7 +3,7 @@
 use super::LIMIT;
 use super::draw::Configuration;
 use hermod_tests::wire::{Connect, Level};
-use hermod_tests::{Client, loopback};
+use hermod_tests::{Client, loopback, tls_client};
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DistinguishedName, DnType, IsCa, KeyPair};
 use rustls::pki_types::{PrivateKeyDer, ServerName};
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
@@ -75,7 +75,7 @@ impl Pki {
         let ann = vec![named("ann")?.signed_by(&ann_key, &authority)?.der().clone()];
         let mut roots = RootCertStore::empty();
         roots.add(authority.der().clone())?;
-        let config = ClientConfig::builder().with_root_certificates(roots);
+        let config = tls_client(roots)?;
         let with_certificate =
             config.clone().with_client_auth_cert(ann, PrivateKeyDer::try_from(ann_key.serialize_der())?)?;
         Ok(Self {

@@ -51,7 +51,7 @@ pub(crate) enum BatchTarget {
     /// One member of a shared subscription, chosen among the members whose session is not persistent.
     Group(SharedFilter),
     /// The connected persistent session of this client. The message is delivered with QoS 0. `groups` have chosen it.
-    Client { client: ClientId, retain: bool, identifiers: SmallVec<[u32; 1]>, groups: Groups },
+    Client { client: ClientId, retain: bool, identifiers: SmallVec<u32, 1>, groups: Groups },
 }
 
 impl BatchTarget {
@@ -289,7 +289,7 @@ mod tests {
             panic!("shared")
         };
         let client = ClientId::new("c").unwrap();
-        let identifiers = SmallVec::from_slice(&[1, 300]);
+        let identifiers = SmallVec::from([1, 300]);
         let of = |groups| BatchTarget::Client {
             client: client.clone(),
             retain: true,

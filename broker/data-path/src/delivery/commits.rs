@@ -14,7 +14,7 @@ pub(crate) enum Commit {
 
 /// Commits of a message, in the order in which their outcomes count.
 #[derive(Default)]
-pub(crate) struct Commits(SmallVec<[Commit; 2]>);
+pub(crate) struct Commits(SmallVec<Commit, 2>);
 
 impl Commits {
     pub(crate) fn push(&mut self, commit: Commit) {
@@ -50,7 +50,7 @@ impl FromIterator<Commit> for Commits {
 
 impl IntoIterator for Commits {
     type Item = Commit;
-    type IntoIter = smallvec::IntoIter<[Commit; 2]>;
+    type IntoIter = smallvec::IntoIter<Commit, 2>;
 
     fn into_iter(self) -> Self::IntoIter {
         self.0.into_iter()

@@ -173,7 +173,7 @@ impl ClientConnections {
     /// Returns a number for a new connection. It exceeds all numbers that this node has assigned or received.
     pub(crate) fn stamp(&self, wall: WallMs) -> ConnectionNumber {
         let newer = |newest: u64| Some(wall.0.max(newest + 1));
-        let before = self.newest.fetch_update(Ordering::AcqRel, Ordering::Acquire, newer).unwrap_or_default();
+        let before = self.newest.try_update(Ordering::AcqRel, Ordering::Acquire, newer).unwrap_or_default();
         ConnectionNumber(wall.0.max(before + 1))
     }
 

@@ -29,7 +29,7 @@ impl Lease {
         let now = self.clock.now();
         let [least, most] = [least, most].map(|time| self.micros(now + time));
         let limited = |end: u64| Some(if end == WAIVED { least } else { end.min(most).max(least) });
-        let _ = self.end.fetch_update(Ordering::AcqRel, Ordering::Acquire, limited);
+        let _ = self.end.try_update(Ordering::AcqRel, Ordering::Acquire, limited);
     }
 
     pub fn waive(&self) {

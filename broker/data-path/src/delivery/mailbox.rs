@@ -47,7 +47,7 @@ pub enum ShardCommand {
     /// A bridge that runs in this node has connected.
     BridgeArrival(BridgeArrival),
     /// Deliver a message to sessions of this shard.
-    Deliver { message: Arc<Message>, targets: SmallVec<[Target; 1]>, authorize: Authorize },
+    Deliver { message: Arc<Message>, targets: SmallVec<Target, 1>, authorize: Authorize },
     /// Notify a persistent session that its stored queue has new messages.
     Queued(SessionRef),
     /// End a connection that no longer owns its persistent session, usually because the client has connected again.
@@ -204,7 +204,7 @@ mod tests {
         let session = SessionRef { shard: 0, slot: 0, generation: 0 };
         let target = Target::new(session, SubscriptionOptions::default(), qos, false);
         for (receivers, is_congested) in [(1, false), (1000, true)] {
-            let (mailbox, targets) = (Mailbox::default(), SmallVec::from_elem(target.clone(), receivers));
+            let (mailbox, targets) = (Mailbox::default(), smallvec::from_elem(target.clone(), receivers));
             for _ in 0..100 {
                 let (message, targets) = (Arc::new(message.clone()), targets.clone());
                 mailbox.push(ShardCommand::Deliver { message, targets, authorize: Authorize::AtOnce });

@@ -63,7 +63,7 @@ impl Clock for Calendar {
         let common = self.0.common_wall.load(Ordering::Relaxed);
         let millis = if common == UNKNOWN { self.0.own_wall() } else { common + self.0.running() };
         let next = |last: i64| (!(millis..=millis + STEP).contains(&last)).then_some(millis);
-        let held = self.0.last_date.fetch_update(Ordering::Relaxed, Ordering::Relaxed, next).err();
+        let held = self.0.last_date.try_update(Ordering::Relaxed, Ordering::Relaxed, next).err();
         WallMs(u64::try_from(held.unwrap_or(millis)).unwrap_or(0))
     }
 }

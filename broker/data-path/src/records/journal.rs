@@ -100,7 +100,7 @@ fn name_of(node: &str, kind: Kind) -> String {
 fn parse_name(name: &str) -> Option<(&str, Kind)> {
     let (node, kind) = name.split_once('-')?;
     let is_id = node.len() == 16 && node.bytes().all(|byte| byte.is_ascii_hexdigit());
-    Some((node, Kind::ALL.into_iter().find(|it| it.name() == kind)?)).filter(|_| is_id)
+    is_id.then_some((node, Kind::ALL.into_iter().find(|it| it.name() == kind)?))
 }
 
 impl Journals {
@@ -173,7 +173,7 @@ impl Journals {
         for (began, segment) in segments.range_mut(..last).filter(|(_, segment)| !segment.is_packed) {
             let (plain, packed) = (self.path(name, *began, false), self.path(name, *began, true));
             let done = fs::read(&plain).and_then(|text| {
-                let bytes = lz4_flex::compress_prepend_size(&text);
+                let bytes = lz4_flex::block::compress_prepend_size(&text);
                 let new = packed.with_extension("new");
                 fs::write(&new, &bytes)?;
                 fs::rename(&new, &packed)?;
@@ -247,7 +247,8 @@ impl Journals {
         if !segment.is_packed {
             return Ok(bytes);
         }
-        lz4_flex::decompress_size_prepended(&bytes).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
+        lz4_flex::block::decompress_size_prepended(&bytes)
+            .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
     }
 
     /// Adds the part of another node's journal to the copy on this node. Returns whether it was the next part.
@@ -328,7 +329,7 @@ fn segments(folder: &Path) -> Segments {
         let (Some(began), Ok(file)) = (began, entry.metadata()) else { continue };
         let is_packed = path.extension().is_some_and(|ending| ending == PACKED);
         let is_plain = path.extension().is_some_and(|ending| ending == "jsonl");
-        let length = if is_packed { packed_length(&path) } else { Some(file.len()).filter(|_| is_plain) };
+        let length = if is_packed { packed_length(&path) } else { is_plain.then_some(file.len()) };
         let Some(length) = length else { continue };
         // A crash while a segment was being compressed leaves both files.
         if found.get(&began).is_none_or(|known: &Segment| known.is_packed) {

@@ -92,7 +92,7 @@ impl Watched {
             period if period >= now => (period & 0xffff < STEPS_IN_PERIOD).then_some(period + 1),
             _ => Some(now + 1),
         };
-        let has_room = self.period.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).is_ok();
+        let has_room = self.period.try_update(Ordering::Relaxed, Ordering::Relaxed, add).is_ok();
         if !has_room {
             self.left_out.fetch_add(1, Ordering::Relaxed);
         }

@@ -281,7 +281,7 @@ impl Tenant {
             && message.payload.is_empty()
             && self.retained_size(store, message).is_some_and(|freed| bytes <= freed)
             && (!self.limits.has_full_queues.load(Ordering::Relaxed)
-                || self.limits.deletable.fetch_update(Ordering::Relaxed, Ordering::Relaxed, spend).is_ok())
+                || self.limits.deletable.try_update(Ordering::Relaxed, Ordering::Relaxed, spend).is_ok())
     }
 
     /// Counts a refusal. Returns the number of refusals since the last report, if it is time for the next one.

@@ -5,9 +5,9 @@ use super::access::SPREADS;
 use super::denied_wills::{FOR_EVER, USERS, end_listed_sessions, with_will};
 use super::names::{JWT_SECRET, handshake, sign};
 use super::site::{Site, TIMEOUT};
-use crate::Client;
 use crate::lab::findings::Breach;
 use crate::wire::{Connect, Level};
+use crate::{Client, tls_client};
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationListParams, CertifiedIssuer, DnType, IsCa, KeyIdMethod,
     KeyPair, RevokedCertParams, date_time_ymd,
@@ -119,7 +119,7 @@ fn client_config(directory: &Path, user: &str) -> Result<Arc<ClientConfig>, Fail
     let (own, mut roots) = (fs::read(directory.join(user).with_extension("pem"))?, RootCertStore::empty());
     roots.add(CertificateDer::from_pem_slice(&fs::read(directory.join("trusted.pem"))?)?)?;
     let (certificate, key) = (CertificateDer::from_pem_slice(&own)?, PrivateKeyDer::from_pem_slice(&own)?);
-    Ok(Arc::new(ClientConfig::builder().with_root_certificates(roots).with_client_auth_cert(vec![certificate], key)?))
+    Ok(Arc::new(tls_client(roots)?.with_client_auth_cert(vec![certificate], key)?))
 }
 
 pub(super) fn revoke(site: &mut Site<'_>) -> io::Result<()> {

@@ -2,10 +2,10 @@
 
 use super::site::Site;
 use super::tenants::{PASSWORD, ask};
-use crate::Client;
 use crate::lab::cluster::Cluster;
 use crate::lab::findings::Breach;
 use crate::wire::{Connect, Level};
+use crate::{Client, tls_client};
 use base64ct::{Base64UrlUnpadded, Encoding};
 use rcgen::{CertificateParams, DnType, KeyPair};
 use ring::hmac;
@@ -56,7 +56,7 @@ fn client_configs(directory: &Path) -> Result<[Arc<ClientConfig>; 2], Box<dyn Er
     let key = PrivateKeyDer::from_pem_slice(&fs::read(directory.join("key.pem"))?)?;
     let mut roots = RootCertStore::empty();
     roots.add(certificate.clone())?;
-    let config = ClientConfig::builder().with_root_certificates(roots);
+    let config = tls_client(roots)?;
     Ok([config.clone().with_client_auth_cert(vec![certificate], key)?, config.with_no_client_auth()].map(Arc::new))
 }
 

@@ -15,7 +15,7 @@ pub struct Target {
     /// RETAIN flag of the delivery.
     pub(crate) retain: bool,
     /// Identifiers of the matching subscriptions.
-    pub(crate) identifiers: SmallVec<[u32; 1]>,
+    pub(crate) identifiers: SmallVec<u32, 1>,
     /// Shared subscription that has chosen the session, and chooses another if it ends first. `None` with QoS 0.
     pub(crate) group: Option<Arc<(TenantId, SharedFilter)>>,
     /// Whether the connection was found by the client id in a route. That route may belong to an earlier session, or to
@@ -52,7 +52,7 @@ impl Target {
     pub(crate) fn by_client_id(
         session: SessionRef,
         retain: bool,
-        identifiers: SmallVec<[u32; 1]>,
+        identifiers: SmallVec<u32, 1>,
         tenant: TenantId,
         groups: Groups,
     ) -> Self {

@@ -35,9 +35,9 @@ pub(super) struct Offer {
     /// Receipts of jobs, by ascending position.
     pub(super) receipts: Vec<(u32, Receipt)>,
     /// See [`Search::tried`].
-    pub(super) tried: SmallVec<[NodeId; TRIES]>,
+    pub(super) tried: SmallVec<NodeId, TRIES>,
     /// See [`Search::silent`].
-    pub(super) silent: SmallVec<[NodeId; TRIES]>,
+    pub(super) silent: SmallVec<NodeId, TRIES>,
 }
 
 impl Offer {

@@ -51,7 +51,7 @@ impl Node {
         let lives = |member: &&InboxMatch| self.may_be_member(tenant, member);
         let may_receive = |member: &&InboxMatch| self.is_eligible(tenant, shared, member, message);
         let others = group.nodes.iter().filter(|run| **run != self.run && !tried.contains(&run.node));
-        let nodes: SmallVec<[NodeRun; 8]> = others.filter(|run| self.other_nodes.is_alive(**run)).copied().collect();
+        let nodes: SmallVec<NodeRun, 8> = others.filter(|run| self.other_nodes.is_alive(**run)).copied().collect();
         if group.inboxes.is_empty() && nodes.is_empty() {
             return pick_live();
         }
@@ -77,7 +77,7 @@ impl Node {
             let inboxes = group.inboxes.iter().filter(|it| queues(it) || connected(it)).filter(may_receive);
             return self.pick_ordered(inboxes, publisher_of(message), &nodes, pick_live).or_else(pick_banned);
         }
-        let (online, away): (SmallVec<[&InboxMatch; 8]>, SmallVec<[&InboxMatch; 8]>) =
+        let (online, away): (SmallVec<&InboxMatch, 8>, SmallVec<&InboxMatch, 8>) =
             group.inboxes.iter().partition(connected);
         let turn = group.turn.fetch_add(1, Ordering::Relaxed);
         let members = live.member_count(tenant, shared);
@@ -110,7 +110,7 @@ impl Node {
                 && self.is_connected(tenant, &it.client)
                 && self.is_eligible(tenant, &group.filter, it, message)
         };
-        let ready: SmallVec<[&InboxMatch; 8]> = group.inboxes.iter().filter(is_ready).collect();
+        let ready: SmallVec<&InboxMatch, 8> = group.inboxes.iter().filter(is_ready).collect();
         (group.filter.mode != SharedMode::Ordered && !ready.is_empty())
             .then(|| Picked::Inbox(ready[group.turn.fetch_add(1, Ordering::Relaxed) % ready.len()].clone()))
     }

@@ -46,7 +46,7 @@ impl Node {
         let mut targets = targets.drain(..).peekable();
         while let Some(first) = targets.next() {
             let shard = first.session.shard;
-            let mut of_shard: SmallVec<[Target; 1]> = SmallVec::new();
+            let mut of_shard: SmallVec<Target, 1> = SmallVec::new();
             of_shard.push(first);
             while let Some(next) = targets.next_if(|t| t.session.shard == shard) {
                 of_shard.push(next);
