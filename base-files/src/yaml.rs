@@ -337,6 +337,18 @@ mod tests {
         );
     }
 
+    /// A node with such a file must still start after an upgrade.
+    #[test]
+    fn invalid_yaml_that_earlier_releases_accept_is_still_read() {
+        for (text, read) in [
+            ("# page break \u{c}\na: 1\n# end \u{1a}", r#"{"a":"1"}"#),
+            ("a: Stra\u{c3}\u{9f}e", r#"{"a":"StraÃ\u{9f}e"}"#),
+            ("a:\n  - 'one\n  two'", r#"{"a":["one two"]}"#),
+        ] {
+            assert_eq!(parse(text).map(|node| show(&node)).as_deref(), Ok(read));
+        }
+    }
+
     #[test]
     fn merge_keys_include_a_mapping() {
         let text = "one: &one { a: 1, b: 2 }\ntwo: { b: 3, <<: *one }\nthree: { <<: [*one, { a: 9, c: 4 }] }\n";
