@@ -1,7 +1,7 @@
 //! Describes a listener for TLS or WebSocket, so that Hermod and other brokers can be started with it.
 
 use crate::{Transport, free_port, loopback};
-use rcgen::{CertifiedKey, generate_simple_self_signed};
+use rcgen::{CertificateParams, KeyPair, PKCS_ECDSA_P256_SHA256};
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::{fs, io};
@@ -22,8 +22,9 @@ impl Listener {
     /// # Errors
     /// No port is free, or the files can't be written.
     pub fn tls() -> io::Result<Self> {
-        let CertifiedKey { cert, signing_key } =
-            generate_simple_self_signed(["localhost".to_owned()]).map_err(io::Error::other)?;
+        let signing_key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(io::Error::other)?;
+        let params = CertificateParams::new(["localhost".to_owned()]).map_err(io::Error::other)?;
+        let cert = params.self_signed(&signing_key).map_err(io::Error::other)?;
         let listener = Self::of(Transport::tls(cert.der().clone())?)?;
         fs::write(listener.certificate(), cert.pem())?;
         fs::write(listener.key(), signing_key.serialize_pem())?;

@@ -203,7 +203,7 @@ async fn the_key_that_a_token_names_must_have_signed_it() {
 
 #[tokio::test]
 async fn a_public_key_is_never_a_secret() {
-    let pair = rcgen::KeyPair::generate().unwrap();
+    let pair = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let pem = pair.public_key_pem();
     let (jwt, _file) = jwt(json!({}), &pem);
     let signer =

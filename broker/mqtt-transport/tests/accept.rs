@@ -63,7 +63,7 @@ impl Pki {
             (params.signed_by(&key, issuer).unwrap().der().clone(), key)
         };
         let (ours, other) = (authority(), authority());
-        let key = KeyPair::generate().unwrap();
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let server = CertificateParams::new(vec!["localhost".to_owned()]).unwrap().signed_by(&key, &ours).unwrap();
         let dir = tempfile::tempdir().unwrap();
         std::fs::write(dir.path().join("cert.pem"), server.pem()).unwrap();

@@ -39,8 +39,10 @@ impl Party {
         issuer: Option<&Self>,
         change: impl FnOnce(&mut CertificateParams, &mut KeyPair),
     ) -> Self {
-        let (mut params, mut key) =
-            (CertificateParams::new(["localhost".to_owned()]).unwrap(), KeyPair::generate().unwrap());
+        let (mut params, mut key) = (
+            CertificateParams::new(["localhost".to_owned()]).unwrap(),
+            KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(),
+        );
         params.distinguished_name.push(DnType::CommonName, name);
         params.serial_number = Some(serial.into());
         params.use_authority_key_identifier_extension = true;

@@ -47,10 +47,15 @@ fn parameters_of_ca(key: &KeyPair) -> Result<CertificateParams, rcgen::Error> {
     Ok(parameters)
 }
 
+/// Creates an ECDSA P-256 key. The default of rcgen is P-384, which is slower, and which some small devices lack.
+fn new_key() -> Result<KeyPair, rcgen::Error> {
+    KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
+}
+
 impl Authority {
-    /// Creates a CA with a new ECDSA P-256 key.
+    /// Creates a CA with a new key.
     pub(super) fn generate() -> Result<Self, rcgen::Error> {
-        let key = KeyPair::generate()?;
+        let key = new_key()?;
         let parameters = parameters_of_ca(&key)?;
         let pem = Pem { certificate: parameters.self_signed(&key)?.pem(), key: key.serialize_pem() };
         Ok(Self { issuer: Issuer::new(parameters, key), pem })
@@ -65,10 +70,24 @@ impl Authority {
 
     /// Creates a server certificate with a new key, for these DNS names and IP addresses.
     pub(super) fn sign(&self, node: &str, names: Vec<String>) -> Result<Pem, rcgen::Error> {
-        let (mut parameters, key) = (parameters(names, node, SERVER_DAYS)?, KeyPair::generate()?);
+        let (mut parameters, key) = (parameters(names, node, SERVER_DAYS)?, new_key()?);
         parameters.is_ca = IsCa::ExplicitNoCa;
         parameters.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         parameters.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
         Ok(Pem { certificate: parameters.signed_by(&key, &self.issuer)?.pem(), key: key.serialize_pem() })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn all_keys_use_p_256() {
+        let authority = Authority::generate().unwrap();
+        let server = authority.sign("node", vec!["localhost".to_owned()]).unwrap();
+        for key in [authority.pem.key, server.key] {
+            assert_eq!(KeyPair::from_pem(&key).unwrap().algorithm(), &rcgen::PKCS_ECDSA_P256_SHA256);
+        }
     }
 }
