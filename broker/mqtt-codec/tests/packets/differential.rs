@@ -67,6 +67,14 @@ fn has_credentials(packet: &Packet) -> bool {
     connect(packet).is_some_and(|c| c.username.is_some() || c.password.is_some())
 }
 
+fn has_empty_filter(packet: &Packet) -> bool {
+    match packet {
+        Packet::Subscribe(subscribe) => subscribe.filters.iter().any(|it| it.filter.is_empty()),
+        Packet::Unsubscribe(unsubscribe) => unsubscribe.filters.iter().any(|it| it.is_empty()),
+        _ => false,
+    }
+}
+
 const MQTTBYTES: &[Peer] = &[Peer::Mqttbytes, Peer::Rumqttc];
 
 const FLAWED: &[Flawed] = &[
@@ -131,6 +139,12 @@ const FLAWED: &[Flawed] = &[
         does: Does::Refuse,
         with: |p, _| connect(p).is_some_and(|c| c.client_id.is_empty() && !c.clean_start),
         because: "requires a client identifier without Clean Start; a 5.0 server assigns one (§3.1.3.1), and an older one answers with a return code (3.1.1 [MQTT-3.1.3-8])",
+    },
+    Flawed {
+        who: &[Peer::Rmqtt],
+        does: Does::Refuse,
+        with: |p, v| v != Version::V5 && has_empty_filter(p),
+        because: "refuses an empty topic filter while it decodes, whereas our sessions check all filters (3.1.1 [MQTT-4.7.3-1])",
     },
     Flawed {
         who: &[Peer::Rmqtt],
@@ -214,7 +228,7 @@ const ACCEPTED: &[(&str, &[Peer], &str)] = &[
     ("Empty", &PEERS, "an empty topic without an alias and empty lists of filters or codes are accepted"),
     (
         "WillFlagsWithoutWill",
-        &[Peer::Rmqtt, Peer::ProtocolCore],
+        &[Peer::ProtocolCore],
         "the flags are not checked without a will [MQTT-3.1.2-11], [MQTT-3.1.2-13]",
     ),
     (
@@ -318,9 +332,10 @@ fn peers_agree_on_what_is_no_packet_but_for_explained_differences() {
         let bytes = mutate(&encoded(&packet, version), &edits);
         compare(&mut decoder_for(&packet, role, version), version, &bytes);
     }
+    let mut outdated = Vec::new();
     for (at, (kind, peers, because)) in ACCEPTED.iter().enumerate() {
-        for peer in *peers {
-            assert!(used.contains(&(at, *peer)), "{peer:?} does not accept {kind}: {because}");
-        }
+        let strict = peers.iter().filter(|peer| !used.contains(&(at, **peer)));
+        outdated.extend(strict.map(|peer| format!("{peer:?} does not accept {kind}: {because}")));
     }
+    assert!(outdated.is_empty(), "{outdated:#?}");
 }
