@@ -129,9 +129,17 @@ fn follow(attempt: Attempt<'_>) -> Action {
     }
 }
 
+/// Adds headers to a request. Their values are sent as UTF-8: the crate `http` refuses a string that is not ASCII.
+pub fn with_headers(
+    request: RequestBuilder,
+    headers: impl IntoIterator<Item = (&'static str, String)>,
+) -> RequestBuilder {
+    headers.into_iter().fold(request, |request, (name, value)| request.header(name, value.into_bytes()))
+}
+
 /// Adds JSON to a request as its content, and a token if there is one.
 pub fn with_json(request: RequestBuilder, token: Option<&str>, json: Bytes) -> RequestBuilder {
-    let request = token.into_iter().fold(request, RequestBuilder::bearer_auth);
+    let request = with_headers(request, token.map(|token| ("authorization", format!("Bearer {token}"))));
     if json.is_empty() { request } else { request.header("content-type", "application/json").body(json) }
 }
 
@@ -175,10 +183,11 @@ mod tests {
         let url = parse_url(&listener.local_addr().unwrap().to_string()).unwrap();
         tokio::spawn(async move {
             while let Ok((mut stream, _)) = listener.accept().await {
-                let mut request = String::new();
-                while !request.ends_with("\r\n\r\n") {
-                    request.push(stream.read_u8().await.unwrap().into());
+                let mut request = Vec::new();
+                while !request.ends_with(b"\r\n\r\n") {
+                    request.push(stream.read_u8().await.unwrap());
                 }
+                let request = String::from_utf8(request).unwrap();
                 let head = match &request.split(' ').nth(1).unwrap()[1..] {
                     "here" | "clients/.." => "200 OK".to_owned(),
                     "circle" => "307 Moved\r\nlocation: /circle".to_owned(),
@@ -211,6 +220,17 @@ mod tests {
         let response = ask_node(&server().await, Method::GET, "/clients/..", Some("key"), Bytes::new()).await.unwrap();
         let request = String::from_utf8(content(response, 1000).await.unwrap()).unwrap();
         assert!(request.starts_with("GET /clients/.. ") && request.contains("Bearer key"), "{request}");
+    }
+
+    #[tokio::test]
+    async fn header_values_are_sent_as_utf_8() {
+        let url = server().await;
+        let request = Client::for_services(&Method::GET).unwrap().request(Method::GET, url.join("here").unwrap());
+        let to_service = send_repeatable(with_json(request, Some("jörg"), Bytes::new())).await;
+        for response in [to_service, ask_node(&url, Method::GET, "/here", Some("jörg"), Bytes::new()).await] {
+            let request = String::from_utf8(content(response.unwrap(), 1000).await.unwrap()).unwrap();
+            assert!(request.contains("authorization: Bearer jörg\r\n"), "{request}");
+        }
     }
 
     #[tokio::test]

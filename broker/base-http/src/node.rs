@@ -26,7 +26,7 @@ pub async fn ask_node(
     let target = format!("{}://{}{path}", url.scheme(), authority(url));
     let mut request = hyper::Request::builder().method(method).uri(target).header("user-agent", USER_AGENT);
     if let Some(token) = token {
-        request = request.header("authorization", format!("Bearer {token}"));
+        request = request.header("authorization", format!("Bearer {token}").into_bytes());
     }
     if !json.is_empty() {
         request = request.header("content-type", "application/json");

@@ -68,7 +68,7 @@ fn fetch(Request { url, headers, json }: Request) -> Pin<Box<dyn Future<Output =
     let exchange = async move {
         let method = if json.is_some() { Method::POST } else { Method::GET };
         let request = Client::for_services(&method)?.request(method, base_http::parse_url(&url)?);
-        let request = headers.into_iter().fold(request, |request, (name, value)| request.header(name, value));
+        let request = base_http::with_headers(request, headers);
         let response =
             base_http::send_repeatable(base_http::with_json(request, None, json.unwrap_or_default().into())).await?;
         let cache = response.headers().get_all("cache-control").iter().filter_map(|value| value.to_str().ok());
