@@ -21,8 +21,9 @@ pub fn cookie_with(login: &str) -> String {
 /// Returns the id of the login that the cookie of a request contains.
 #[must_use]
 pub fn login_of(headers: &HeaderMap) -> Option<&str> {
-    let cookies = headers.get_all(header::COOKIE).iter().filter_map(|value| value.to_str().ok());
-    let mut pairs = cookies.flat_map(|cookies| cookies.split(';')).filter_map(|pair| pair.trim().split_once('='));
+    // The cookies of other programs on the same host can contain any bytes.
+    let cookies = headers.get_all(header::COOKIE).iter().flat_map(|value| value.as_bytes().split(|byte| *byte == b';'));
+    let mut pairs = cookies.filter_map(|pair| str::from_utf8(pair).ok()?.trim().split_once('='));
     pairs.find(|(name, _)| *name == COOKIE).map(|(_, login)| login).filter(|login| !login.is_empty())
 }
 
@@ -444,6 +445,13 @@ mod tests {
             (name, HeaderValue::from_static(value))
         });
         gate.open(needs, address.parse().unwrap(), &headers.collect()).map(|caller| caller.role)
+    }
+
+    #[test]
+    fn a_login_is_found_beside_cookies_that_are_not_ascii() {
+        let cookies = [&b"name=J\xc3\xb6rg; old=\xff; "[..], cookie_with("1234").as_bytes()].concat();
+        let headers = HeaderMap::from_iter([(header::COOKIE, HeaderValue::from_bytes(&cookies).unwrap())]);
+        assert_eq!(login_of(&headers), Some("1234"));
     }
 
     fn other_page(origin: &str, host: &str) -> Result<Role, Denied> {
