@@ -117,6 +117,17 @@ pub(super) fn layout_of(members: &Members, facts: &Facts, node: NodeId, known: O
 }
 
 impl Status {
+    /// Returns whether a node that is down had a listener that no live node has. The sessions of that listener stay
+    /// with their owners only until the node counts as gone.
+    pub(super) fn had_own_listener(&self, node: NodeId) -> bool {
+        let (members, facts) = (self.cluster.members().borrow().clone(), self.cluster.facts().borrow().clone());
+        let live = members.live_peers().map(|member| member.run.node).chain([members.me]);
+        let live: Vec<Layout> = live.filter_map(|live| layout_of(&members, &facts, live, None)).collect();
+        let known = self.known_nodes.all();
+        let reported = reported(&members, &facts, &known, |absent| absent == node);
+        known.get(&node).map(|it| &it.layout).into_iter().chain(&reported).any(|it| it.has_listener_beyond(&live))
+    }
+
     /// Returns a note if the live nodes have different users, and one if they have different rules.
     pub(super) fn access_notes(&self) -> Vec<Alarm> {
         let (members, facts) = (self.cluster.members().borrow().clone(), self.cluster.facts().borrow().clone());

@@ -84,6 +84,7 @@ impl Status {
             && self.started.elapsed() >= RETURNS_WITHIN
             && me.is_some_and(|me| !me.draining && me.region != RegionState::Standby)
             && self.controls.iter().all(|control| uses_defaults(control, delays))
+            && !self.had_own_listener(node)
             && self.has_quorum()
     }
 

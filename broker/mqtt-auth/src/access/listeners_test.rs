@@ -257,6 +257,15 @@ async fn a_listener_that_only_another_node_has_keeps_the_sessions_of_its_clients
     assert!(!here.may_adopt_anonymous(&ann), "the listeners inherit the settings of their node");
 }
 
+#[test]
+fn a_node_with_a_listener_of_its_own_is_no_equal_of_the_others() {
+    let files = Files::new(&[("ann", "a")], None);
+    let (with_lan, without) = (open(&files, &files).layout(), files.open().layout());
+    assert!(with_lan.has_listener_beyond(std::slice::from_ref(&without)));
+    assert!(!with_lan.has_listener_beyond(&[without.clone(), with_lan.clone()]));
+    assert!(!without.has_listener_beyond(&[with_lan]));
+}
+
 #[tokio::test]
 async fn a_local_user_may_adopt_its_session_if_another_node_has_one_more_listener_with_the_same_settings() {
     let files = Files::new(&[("ann", "a")], None);

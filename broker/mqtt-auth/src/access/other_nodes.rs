@@ -34,6 +34,14 @@ impl Layout {
         Self { had_other_rules: lacks_any(&own.setups, &self.setups), ..self }
     }
 
+    /// Returns whether the node has a listener that none of the `others` has.
+    #[must_use]
+    pub fn has_listener_beyond(&self, others: &[Self]) -> bool {
+        let is_elsewhere =
+            |name| others.iter().any(|it| it.with_users.contains(name) || it.with_anonymous.contains(name));
+        !self.with_users.union(&self.with_anonymous).all(is_elsewhere)
+    }
+
     /// Returns whether both have the same listeners and rules, whatever they were compared with.
     #[must_use]
     pub fn is_same(&self, other: &Self) -> bool {
