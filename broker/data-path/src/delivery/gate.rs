@@ -12,7 +12,7 @@ use crate::tenants::quotas::{Quota, Shortage};
 use base_types::{Message, QoS};
 use management::Condition;
 use std::time::Instant;
-use tokio::time::timeout;
+use tokio::time::{timeout, timeout_at};
 
 /// Way by which a message reaches this node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -157,15 +157,58 @@ impl Node {
         self.check_conditions(entrance).await.map_err(NotAdmitted::Closed)?;
         let since = self.clock.now();
         let needs_routes = message.qos > QoS::AtMostOnce || message.retain || entrance == Entrance::Will;
-        if needs_routes {
-            drop(timeout(FRESH_WAIT, self.confirmation.wait(&*self.clock, since)).await);
-            // The recovery that ends this wait also makes the node reload its users.
-            self.check_conditions(entrance).await.map_err(NotAdmitted::Closed)?;
+        let (deadline, mut may_wait) = (tokio::time::Instant::now() + FRESH_WAIT, needs_routes);
+        loop {
+            if may_wait {
+                may_wait = timeout_at(deadline, self.confirmation.wait(&*self.clock, since)).await.is_ok();
+                // The recovery that ends this wait also makes the node reload its users.
+                self.check_conditions(entrance).await.map_err(NotAdmitted::Closed)?;
+            }
+            let pass = self.pass(entrance, tenant, self.clock.now(), since);
+            match pass.closed {
+                // The confirmation has expired since it ended the wait.
+                Some(Closed::Unconfirmed) if may_wait => {}
+                Some(closed) if needs_routes => return Err(NotAdmitted::Closed(closed)),
+                _ => return pass.admit(self, tenant, message),
+            }
         }
-        let pass = self.pass(entrance, tenant, self.clock.now(), since);
-        match pass.closed {
-            Some(closed) if needs_routes => Err(NotAdmitted::Closed(closed)),
-            _ => pass.admit(self, tenant, message),
-        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::{Cluster, until};
+    use base_types::{TenantId, TopicName};
+    use bytes::Bytes;
+    use futures_util::FutureExt;
+    use std::time::Duration;
+
+    #[tokio::test]
+    async fn a_message_waits_again_if_its_confirmation_expires_before_the_last_check() {
+        let cluster = Cluster::start(2).await;
+        let node = &cluster.members[0].node;
+        let tenant = node.tenants.find(&TenantId::default());
+        let message = Message {
+            topic: TopicName::new("t").unwrap(),
+            payload: Bytes::new(),
+            qos: QoS::AtLeastOnce,
+            retain: false,
+            properties: Bytes::new(),
+            expires_at: None,
+            publisher: None,
+        };
+        cluster.skip(Duration::from_secs(2));
+        let mut permit = Box::pin(node.permit(Entrance::Http, &tenant, &message));
+        assert!((&mut permit).now_or_never().is_none());
+        let since = node.clock.now();
+        until("the routes are confirmed", || node.confirmation.covers(node.clock.now(), since)).await;
+
+        // This condition holds the message between its wait and the last check.
+        node.conditions.set(Condition::AccessUnknown, true);
+        assert!((&mut permit).now_or_never().is_none());
+        cluster.skip(Duration::from_secs(2));
+        node.conditions.set(Condition::AccessUnknown, false);
+        assert_eq!(permit.await.err(), None);
     }
 }
