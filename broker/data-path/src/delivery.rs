@@ -12,6 +12,9 @@ mod controls;
 pub mod detach;
 pub mod gate;
 mod generations;
+mod late;
+#[cfg(test)]
+mod late_test;
 pub(crate) mod latest_connections;
 mod lease;
 pub mod live;

@@ -265,7 +265,7 @@ conditions! {
         .remedy(FREE_SPACE)
         .alert("HermodDiskFills");
     CommitsStalled "commits_stalled" =>
-        row("messages", Critical, Node, "publishers on this node have waited 10 s without any message being stored")
+        row("messages", Critical, Node, "clients of this node keep waiting for the stores, or are refused by them")
         .remedy("Check the CPU load, disks and network of all nodes. Publish less, or give the nodes more resources");
     QuorumUnstable "quorum_unstable" => row("replicas", Warning, Node, "a leader on this node keeps losing its quorum")
         .remedy("Check the CPU load, disks and network of all nodes. If they are slow by design, raise timingFactor");

@@ -129,9 +129,12 @@ impl Ready {
             return alarms;
         }
         alarms.extend(self.node.conditions.alarms());
-        let of_storage = self.of_storage(&stats);
+        let (of_storage, of_sessions) = (self.of_storage(&stats), self.some_sessions_are_silent(&stats));
+        let blocks_messages = alarms.iter().any(|alarm| alarm.condition().blocks(Activity::Publish));
         // These alarms name the cause of a stall.
-        alarms.retain(|alarm| alarm.condition() != Condition::CommitsStalled || of_storage.is_empty());
+        if blocks_messages || !of_storage.is_empty() || of_sessions.is_some() {
+            alarms.retain(|alarm| alarm.condition() != Condition::CommitsStalled);
+        }
         alarms.extend(of_storage);
         // Each lapse is over before gossip shows it.
         alarms.extend(stats.ranges.iter().any(|range| range.is_unstable).then(|| Condition::QuorumUnstable.alarm()));
@@ -151,7 +154,7 @@ impl Ready {
             let cause = format!("it has {} and takes no more", count(listener.count() as u64, "connection"));
             alarms.push(Condition::ListenerFull.because(cause).of(format!("listener {}", listener.name)));
         }
-        alarms.extend(self.some_sessions_are_silent(&stats));
+        alarms.extend(of_sessions);
         alarms.extend(self.node.queues.report().warnings.iter().cloned());
         alarms.extend(self.node.tenants.groups.load().warning());
         alarms

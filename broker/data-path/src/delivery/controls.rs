@@ -142,9 +142,9 @@ impl Node {
         ConnectionOrder { incarnation: 0, number: self.client_connections.stamp(self.clock.wall().max(after)).0 }
     }
 
-    /// Returns whether messages of clients wait for their commit, and none has got it since the last call.
+    /// Returns whether the stores have kept a client waiting for too long, or have failed it, since the last call.
     pub fn commits_are_stalled(&self) -> bool {
-        self.open.is_stalled()
+        self.late.take()
     }
 
     /// Calls `read` while no publisher has passed its message to only one of the session and retained message stores.

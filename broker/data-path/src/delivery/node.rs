@@ -4,6 +4,7 @@ use crate::delivery::conditions::Conditions;
 use crate::delivery::confirmation::Confirmation;
 use crate::delivery::confirmation::unchecked::Unchecked;
 use crate::delivery::connections::ClientConnections;
+use crate::delivery::late::LateRequests;
 use crate::delivery::live::{Directory, LiveTable, Registry, SessionRef};
 use crate::delivery::mailbox::{ShardCommand, ShardHandle};
 use crate::delivery::remote::OtherNodes;
@@ -29,7 +30,7 @@ use mqtt_codec::ReasonCode;
 use mqtt_session::Settings;
 use mqtt_transport::Tls;
 use retain_store::RetainStore;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use telemetry::Metrics;
@@ -87,6 +88,7 @@ pub struct Node {
     /// that must not be lost.
     pub(crate) confirmation: Arc<Confirmation>,
     pub(crate) stalls: Stalls,
+    pub(crate) late: LateRequests,
     pub(crate) unchecked: Unchecked,
     pub(crate) rights: StoredRights,
     pub(crate) access_refresh: AccessRefresh,
@@ -173,6 +175,7 @@ impl Node {
             shards: (0..shard_count).map(|_| ShardHandle::new()).collect(),
             other_nodes: OtherNodes::new(Arc::clone(&mesh), is_in_cluster),
             client_connections: ClientConnections::new(mesh),
+            late: LateRequests::new(confirmation.timeout()),
             confirmation,
             sys: parking_lot::RwLock::default(),
             stalls: Stalls::default(),
@@ -238,8 +241,6 @@ impl Node {
 pub struct OpenPublishes {
     messages: AtomicUsize,
     bytes: AtomicUsize,
-    /// Whether a store has decided on a message since the last call of [`Self::is_stalled`].
-    has_progress: AtomicBool,
 }
 
 impl OpenPublishes {
@@ -256,19 +257,6 @@ impl OpenPublishes {
     pub(crate) fn leave(&self, bytes: usize) {
         self.messages.fetch_sub(1, Ordering::Relaxed);
         self.bytes.fetch_sub(bytes, Ordering::Relaxed);
-    }
-
-    /// Records that a store has accepted or rejected a message, rather than being too busy for it.
-    pub(crate) fn record_progress(&self) {
-        // All shards share the flag, so they write it only when it changes.
-        if !self.has_progress.load(Ordering::Relaxed) {
-            self.has_progress.store(true, Ordering::Relaxed);
-        }
-    }
-
-    /// Returns whether messages wait, and none has made progress since the last call.
-    pub(crate) fn is_stalled(&self) -> bool {
-        !self.has_progress.swap(false, Ordering::Relaxed) && self.messages.load(Ordering::Relaxed) > 0
     }
 
     #[cfg(any(test, feature = "testing"))]

@@ -93,7 +93,7 @@ impl Shard {
                 let mut committed = pin!(outcome.wait_for(dispatched.commits, client));
                 if deferred.is_some() || committed.as_mut().now_or_never().is_none() {
                     pass_on(&mut done);
-                    committed.await;
+                    self.node.late.watch(committed).await;
                 }
             }
             if let Some(deferred) = deferred {
@@ -109,7 +109,7 @@ impl Shard {
                     _ => self.deliver_deferred(&conn, *deferred, &mut owner_checked).await,
                 };
                 conn.borrow_mut().rare().publishing.deferred -= 1;
-                outcome.wait_for(rest, client).await;
+                self.node.late.watch(outcome.wait_for(rest, client)).await;
                 if let (PublishOutcome::Refused(_), Some(id)) = (outcome.for_publisher, stored_id)
                     && self.free(id).await.is_err()
                 {
@@ -121,8 +121,8 @@ impl Shard {
                 let is_retained = outcome.is_retained && message.retain;
                 self.trace_stored(&conn.borrow().identity.tenant.id, &message, outcome.inboxes, is_retained);
             }
-            if outcome.for_publisher != BUSY {
-                self.node.open.record_progress();
+            if outcome.for_publisher == BUSY {
+                self.node.late.record_failure();
             }
             self.node.open.leave(bytes);
             if let Some(load) = load {

@@ -197,7 +197,7 @@ impl Shard {
                 None => None,
             };
             if let Some(client) = to_confirm
-                && let Err(error) = Box::pin(shard.confirm_before_claim(me, &client, &id)).await
+                && let Err(error) = Box::pin(shard.node.late.watch(shard.confirm_before_claim(me, &client, &id))).await
             {
                 return shard.finish_attach(me, id, false, Err(error));
             }
@@ -434,7 +434,7 @@ impl Shard {
         let unchanged = self.node.inbox.ownership(&id).filter(is_unchanged).map(|before| before.version.incarnation);
         let has_user = !attach.owner.is_empty();
         let (lineage, began) = (self.node.inbox.lineage_of(&id), Began::now(&self.node));
-        let result = self.node.attach_unless_revived(attach).await;
+        let result = self.node.late.watch(self.node.attach_unless_revived(attach)).await;
         drop(admission);
         let mut attached = result?;
         // An earlier login may have changed the rules and failed before it set the routes, which nothing records.
@@ -655,6 +655,7 @@ impl Shard {
             }
             Err(AttachError::Superseded) => Err(ReasonCode::SessionTakenOver),
             Err(AttachError::Inbox(error)) => {
+                self.node.late.record_failure();
                 debug!(client = %id.client, %error, "refused a client: its persistent session could not be created or taken over");
                 Err(ReasonCode::ServerUnavailable)
             }

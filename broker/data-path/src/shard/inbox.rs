@@ -233,7 +233,7 @@ impl Shard {
         let committed = self.node.inbox.commit(&id, version, commit);
         let (me, shard) = (conn.me, Rc::clone(self));
         self.spawn_for(me, async move {
-            let result = match committed.await {
+            let result = match shard.node.late.watch(committed).await {
                 Ok(()) => Ok(()),
                 Err(InboxError::Fenced) => {
                     shard.dispatch(me, taken_over());

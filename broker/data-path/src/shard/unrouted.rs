@@ -225,7 +225,7 @@ impl Shard {
         loop {
             let first = conn.borrow().publishing().and_then(|it| it.unrouted.since());
             let Some(first) = first else { return };
-            let ready = self.until_fresh(&conn, first).await;
+            let ready = self.node.late.watch(self.until_fresh(&conn, first)).await;
             let fresh = ready.is_some();
             let at = self.moment();
             let pass = self.pass(&conn.borrow(), at.now, first);
