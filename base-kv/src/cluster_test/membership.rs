@@ -58,6 +58,21 @@ async fn change_voters_in_two_steps(cluster: &mut Cluster) -> Result<(), Execute
     Ok(())
 }
 
+/// On a busy machine, the balancers delay the heartbeats, so their commands tend to come at just such a moment.
+#[tokio::test(start_paused = true)]
+async fn a_change_of_members_outlasts_a_lapse_of_the_leaders_lease() {
+    let cluster = Cluster::of(4).await;
+    cluster.grow_among(&[0, 1, 2]).await;
+    let leader = cluster.lead(&[0, 1, 2], with_learner(3)).await;
+    cluster.assert_alike().await;
+    let config = cluster.config(leader);
+    cluster.set_round_trip(leader, config.lease());
+    tokio::time::sleep(config.lease() + config.heartbeat).await;
+    cluster.set_round_trip(leader, Duration::ZERO);
+    cluster.execute(leader, without_learners(&cluster.view(leader)).unwrap()).await.unwrap();
+    cluster.shutdown().await;
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_late_joiner_gets_a_snapshot_and_a_wiped_node_another_name() {
     let mut cluster = Cluster::of(3).await;

@@ -207,7 +207,7 @@ async fn change(
     members: ChangeMembers<ReplicaId, raft::Host>,
     retain: bool,
 ) -> Result<LogId, ExecuteError> {
-    match timeout(CHANGE_DEADLINE, raft::change_members(&replica.raft, at, members, retain)).await {
+    match timeout(CHANGE_DEADLINE, replica.change_members(at, members, retain)).await {
         Ok(Ok(changed)) => Ok(changed),
         Ok(Err(error)) => Err(refused(error)),
         Err(_) => Err(ExecuteError::Unknown("the change of membership was not committed in time".into())),

@@ -9,10 +9,15 @@ use super::{Host, LogId, Membership, Raft, Types};
 use base_kv_api::ReplicaId;
 use futures_util::future::BoxFuture;
 use openraft::ChangeMembers;
-use openraft::errors::{ClientWriteError, MembershipError, RaftError};
+use openraft::errors::{ClientWriteError, ForwardReason, MembershipError, RaftError};
 use openraft::membership::RaftMembershipEdit;
 use openraft::raft::Precondition;
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+
+/// Pause before a step is repeated that found the leader's lease expired.
+const LEASE_POLL: Duration = Duration::from_millis(20);
 
 type Edit = ChangeMembers<ReplicaId, Host>;
 pub(crate) type ChangeError = RaftError<Types, ClientWriteError<Types>>;
@@ -47,18 +52,32 @@ impl RaftMembershipEdit<Membership> for Step {
     }
 }
 
+fn lacks_lease(error: &ChangeError) -> bool {
+    matches!(error, RaftError::APIError(ClientWriteError::ForwardToLeader(to)) if to.reason == ForwardReason::LeaseExpired)
+}
+
 /// Changes the members of a Raft group, unless the membership from log entry `at` has been replaced. With `retain`,
 /// replicas that lose their vote stay as learners. Returns the log entry with the final membership.
+///
+/// openraft refuses writes while the leader's lease has expired (`RaftCore::ensure_writable_leader_handler`), which one
+/// late heartbeat causes. Each step waits up to `patience` for the next one.
 pub(crate) fn change_members(
     raft: &Raft,
     mut at: Option<LogId>,
     mut edit: Edit,
     retain: bool,
+    patience: Duration,
 ) -> BoxFuture<'_, Result<LogId, ChangeError>> {
     Box::pin(async move {
         loop {
-            let unchanged = Precondition::LastMembershipLogId { last_membership_log_id: at };
-            let written = raft.change_membership_if(Step(edit), retain, [unchanged]).await?;
+            let until = Instant::now() + patience;
+            let written = loop {
+                let unchanged = Precondition::LastMembershipLogId { last_membership_log_id: at };
+                match raft.change_membership_if(Step(edit.clone()), retain, [unchanged]).await {
+                    Err(error) if lacks_lease(&error) && Instant::now() < until => sleep(LEASE_POLL).await,
+                    written => break written?,
+                }
+            };
             if written.membership.is_none_or(|members| members.get_joint_config().len() == 1) {
                 return Ok(written.log_id);
             }

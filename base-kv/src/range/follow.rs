@@ -2,7 +2,6 @@
 
 use super::election_timer::MAJORITY_LOST;
 use super::replica::{Phase, Replica};
-use crate::raft::change_members;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{ClientWriteError, RaftError};
 use openraft::{ReadPolicy, ServerState};
@@ -114,7 +113,7 @@ fn finish_change(replica: &Arc<Replica>) {
     let Some(target) = membership.membership().get_joint_config().get(1).cloned() else { return };
     let replica = Arc::clone(replica);
     base_task::critical("change of voters").spawn(async move {
-        match change_members(&replica.raft, *membership.log_id(), target.into(), false).await {
+        match replica.change_members(*membership.log_id(), target.into(), false).await {
             Ok(_) | Err(RaftError::APIError(ClientWriteError::PreconditionFailed(_))) => {}
             Err(error) => {
                 tracing::warn!(range = %replica.range, %error, "can't complete a change of voters yet; the leader tries again");

@@ -1,7 +1,7 @@
 //! A running replica of a range: its start and stop, its phase, and the state that it reports to balancers and
 //! operators. Elections are in `election_timer.rs`, requests of other nodes in `requests.rs`.
 
-use super::election_timer::ElectionTimer;
+use super::election_timer::{ElectionTimer, MAJORITY_LOST};
 use super::follow::follow;
 use super::growth::Growth;
 use super::majority_clock::MajorityClock;
@@ -15,9 +15,9 @@ use crate::engine::Engine;
 use crate::log_format::LogFormat;
 use crate::off_thread::off_thread;
 use crate::raft::{
-    Fence, FullDisk, Host, InSync, Incoming, LogId, LogStore, LogWriter, Machine, MachineLimits, OLDER_COPY,
-    OutcomeReceiver, Peers, Progress, Promise, Raft, SharedCoproc, SharedNetwork, Slot, StateMachine, StoredMembership,
-    Vote,
+    ChangeError, Fence, FullDisk, Host, InSync, Incoming, LogId, LogStore, LogWriter, Machine, MachineLimits,
+    OLDER_COPY, OutcomeReceiver, Peers, Progress, Promise, Raft, SharedCoproc, SharedNetwork, Slot, StateMachine,
+    StoredMembership, Vote, change_members,
 };
 use crate::space::Space;
 use crate::stats::{KvObserver, RangeStats, Role};
@@ -25,6 +25,7 @@ use base_kv_api::balance::ReplicaView;
 use base_kv_api::{KvError, MutateError, RangeId, ReplicaId};
 use base_types::{Clock, NodeId, WallMs};
 use futures_util::future::BoxFuture;
+use openraft::ChangeMembers;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{LinearizerOption, ReadPolicy, ServerState};
 use parking_lot::Mutex;
@@ -426,6 +427,16 @@ impl Replica {
     /// interval. If the interval is longer, the result is longer in proportion.
     pub(crate) fn stretch(&self, time: Duration) -> Duration {
         self.shared.config.stretch(time)
+    }
+
+    /// Calls [`change_members`], which waits for a lapsed lease as long as this leader counts as having a quorum.
+    pub(crate) async fn change_members(
+        &self,
+        at: Option<LogId>,
+        edit: ChangeMembers<ReplicaId, Host>,
+        retain: bool,
+    ) -> Result<LogId, ChangeError> {
+        change_members(&self.raft, at, edit, retain, self.stretch(MAJORITY_LOST)).await
     }
 
     /// Checks whether Raft reports this replica as the leader.

@@ -2,7 +2,7 @@
 //! acknowledgement waits for all voters, a voter that delays acknowledgements becomes a learner.
 
 use super::Replica;
-use crate::raft::{ChangeError, LogId, change_members};
+use crate::raft::{ChangeError, LogId};
 use base_kv_api::ReplicaId;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
@@ -102,7 +102,7 @@ impl Replica {
     /// Demotes all other voters of the membership from log entry `at`. A new leader must commit an entry before it may
     /// change the membership, so that entry can't wait for the voters that are about to be demoted.
     async fn demote_all_but(&self, voters: BTreeSet<ReplicaId>, at: Option<LogId>) -> Result<LogId, ChangeError> {
-        let demote = || change_members(&self.raft, at, ChangeMembers::ReplaceAllVoters(voters.clone()), true);
+        let demote = || self.change_members(at, ChangeMembers::ReplaceAllVoters(voters.clone()), true);
         let outcome = demote().await;
         if let Err(RaftError::APIError(ClientWriteError::ChangeMembershipError(error))) = &outcome
             && matches!(error, ChangeMembershipError::UncommittedLeaderLog(_))
