@@ -1,7 +1,7 @@
 //! Tests which recoveries from a lost majority provably lose nothing, and that lost voters can't undo a recovery when
 //! they return. `docs/recovery.md` cites these tests.
 
-use super::harness::{Cluster, soon, until, with_all_votes, with_learner};
+use super::harness::{Cluster, soon, until, with_all_votes, with_learner, without_vote};
 use super::recovery::{alone, order, recover, send, sorted};
 use crate::{AckPolicy, ExecuteError};
 use base_kv_api::RangeClient;
@@ -80,6 +80,34 @@ async fn a_recovery_that_would_accept_a_loss_but_has_none_is_no_rollback() {
     cluster.kill(nodes[1]).await;
     let report = recover(&cluster, nodes[0]).await;
     assert_eq!((report.lost_at_most, report.after.rolled_back_at()), (Some(0), None));
+    cluster.shutdown().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_learner_with_the_same_log_does_not_keep_the_first_voter_from_a_safe_recovery() {
+    let mut cluster = Cluster::of(3).await;
+    cluster.grow().await;
+    let nodes = by_replica(&cluster);
+    let smallest = cluster.view(nodes[0]).replica;
+    cluster
+        .order(&nodes, |view| match view.replica == smallest {
+            true => Command::TransferLeader { range: view.range, to: cluster.view(nodes[1]).replica },
+            false => Command::TransferLeader { range: view.range, to: view.replica },
+        })
+        .await
+        .unwrap();
+    cluster.lead(&nodes[1..], without_vote(smallest)).await;
+    send(&cluster, nodes[1], 0..10).await;
+    cluster.assert_alike().await;
+    until("the survivor knows the voters", || {
+        let view = cluster.view(nodes[1]);
+        view.learners.len() == 1 && !view.changing && view.applied >= view.config && view.working_since.is_some()
+    })
+    .await;
+    cluster.kill(nodes[2]).await;
+    alone(&cluster, nodes[1]).await;
+    let survey = cluster.node(nodes[1]).survey("inbox", cluster.view(nodes[1]).range).await.unwrap();
+    assert_eq!((survey.best, survey.complete), (Some(cluster.view(nodes[1]).replica), true));
     cluster.shutdown().await;
 }
 

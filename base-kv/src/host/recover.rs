@@ -153,13 +153,13 @@ impl Host {
     }
 }
 
-/// Returns the answer of the member with the longest Raft log. Of several, the one with the smallest replica ID is
+/// Returns the answer of the member with the longest Raft log. Of several, the voter with the smallest replica ID is
 /// returned, because it can be the only one that [`is_complete`].
 fn best(answers: &[MemberAnswer]) -> Option<&MemberAnswer> {
     answers
         .iter()
         .filter(|answer| answer.standing().is_some())
-        .max_by_key(|answer| (answer.last, Reverse(answer.member.replica)))
+        .max_by_key(|answer| (answer.last, answer.member.votes, Reverse(answer.member.replica)))
 }
 
 /// Returns whether a recovery with the data of `survivor` provably loses nothing: `survivor`, which has the longest
