@@ -4,7 +4,7 @@ use crate::condition_times::ConditionTimes;
 use crate::range_order::RangeOrder;
 use crate::registry::{BalancerKind, StoreSetup};
 use crate::view::{SOON, quorum, sooner};
-use base_kv_api::balance::{Balancer, Command, Decision, Landscape, Liveness};
+use base_kv_api::balance::{Balancer, Command, Decision, Landscape, Liveness, NodeView, RegionState};
 use base_kv_api::recovery::{Answer, Member, Recovery as Order, Standing, Survey};
 use base_kv_api::{RangeId, ReplicaId};
 use base_types::NodeId;
@@ -21,7 +21,7 @@ use std::time::Duration;
 /// down normally is not lost, because an operator will start it again.
 ///
 /// After a power cut, nodes can start minutes apart. So the timeout is longer for nodes that this node has not met
-/// since its start.
+/// since its start. It is as long after a standby region has seen the first node of the active one return.
 ///
 /// In mode `lossy`, this replica may lack the last acknowledged entries. In mode `safe`, the balancer acts only if the
 /// replica provably has all of them, and otherwise reports which node to start.
@@ -30,6 +30,8 @@ pub struct Recovery {
     timeout: Duration,
     timeout_after_start: Duration,
     lost: ConditionTimes<(RangeId, ReplicaId)>,
+    /// Latest time at which only nodes of standby regions were alive.
+    region_down: Option<Duration>,
     order: RangeOrder,
     why: String,
 }
@@ -98,6 +100,7 @@ impl Recovery {
             timeout,
             timeout_after_start,
             lost: ConditionTimes::default(),
+            region_down: None,
             order: RangeOrder::default(),
             why: String::new(),
         }
@@ -108,7 +111,13 @@ impl Recovery {
         let lasting = self.lost.lasting(now, &(range, voter.replica))?;
         let timeout =
             if is_unmet(landscape, voter) { self.timeout.max(self.timeout_after_start) } else { self.timeout };
-        Some(timeout.saturating_sub(lasting))
+        Some(timeout.saturating_sub(lasting).max(self.time_for_region(now, lasting)))
+    }
+
+    /// Returns the time that is left for a voter to start, if its whole region was down while it was lost.
+    fn time_for_region(&self, now: Duration, lost_for: Duration) -> Duration {
+        let back_for = self.region_down.map(|at| now.saturating_sub(at)).filter(|back_for| *back_for <= lost_for);
+        back_for.map_or(Duration::ZERO, |back_for| self.timeout_after_start.saturating_sub(back_for))
     }
 
     /// Decides what to do about one range without a majority, and returns the reason with the decision.
@@ -142,8 +151,10 @@ impl Recovery {
         // enough, and the survey takes that into account.
         waiting_time.sort_unstable();
         let left = waiting_time.get(enough - 1).or(waiting_time.last()).copied().unwrap_or_default();
-        if !left.is_zero() {
-            let unmet = voters.iter().any(|voter| is_unmet(landscape, voter));
+        // While the region is down, the refusal tells the operator what to do.
+        let is_region_down = self.region_down == Some(now) && survey.refusal.is_some();
+        if !left.is_zero() && !is_region_down {
+            let unmet = left > self.timeout || voters.iter().any(|voter| is_unmet(landscape, voter));
             let why = if unmet { ", because its nodes may still be starting" } else { "" };
             return wait(
                 left,
@@ -285,6 +296,10 @@ impl Balancer for Recovery {
             members.map(|member| (survey.range, member.replica))
         });
         self.lost.observe(now, lost.collect::<Vec<_>>());
+        let is_serving = |node: &NodeView| node.liveness == Liveness::Alive && node.region != RegionState::Standby;
+        if !landscape.nodes.values().any(is_serving) {
+            self.region_down = Some(now);
+        }
         self.why.clear();
         let mut decision = Decision::Idle;
         let mut surveys: Vec<&Survey> = landscape.surveys.iter().collect();

@@ -1,6 +1,6 @@
 //! Tests when `RecoveryBalancer` recovers a range that has lost its majority, and what it says while it waits.
 
-use base_kv_api::balance::{Balancer, Command, Decision, Joined, Landscape, Liveness, NodeView, Role};
+use base_kv_api::balance::{Balancer, Command, Decision, Joined, Landscape, Liveness, NodeView, REGION, Role};
 use base_kv_api::recovery::{Answer, Member, Standing, Survey};
 use base_kv_api::{RangeId, ReplicaId};
 use base_kv_balance::{Recovery, RecoveryMode, objection};
@@ -118,6 +118,29 @@ fn a_node_that_has_just_started_waits_some_minutes_for_the_others() {
     assert!(why.contains("its nodes may still be starting"), "{why}");
     // Once the node has met the others, they are lost as soon as they are dead for the usual time.
     assert_eq!(recovers(RecoveryMode::Lossy, &lost_majority(3, &[1], false, true)).0, Some(TIMEOUT));
+}
+
+/// Nodes 1 to 3 are the voters, node 4 has no replica, and node 5 is the standby.
+#[test]
+fn a_standby_gives_a_region_that_returns_the_time_to_start_all_its_nodes() {
+    let with_alive = |here: &[u64]| {
+        let mut landscape = lost_majority(3, here, false, true);
+        landscape.surveys[0].members.retain(|member| member.node != NodeId(4));
+        for (id, node) in &mut landscape.nodes {
+            node.labels.insert(REGION.to_owned(), if id.0 == 5 { "west" } else { "east" }.to_owned());
+        }
+        landscape.set_active_region("east");
+        landscape
+    };
+    let (mut outage, returned) = (with_alive(&[5]), with_alive(&[5, 4]));
+    outage.surveys[0].refusal = Some("only a standby region is left".to_owned());
+    let mut balancer = Recovery::new(RecoveryMode::Lossy, TIMEOUT);
+    let first_recovery = (0..=3600).find(|second| {
+        let landscape = if *second <= 600 { &outage } else { &returned };
+        matches!(balancer.balance(Duration::from_secs(*second), landscape), Decision::Now(_))
+    });
+    assert_eq!(first_recovery, Some(900));
+    assert_eq!(recovers(RecoveryMode::Lossy, &returned).0, Some(TIMEOUT), "the region has run all the time");
 }
 
 /// The leader is lost before it has sent anything to a new replica, so this replica does not even know the voters.

@@ -349,7 +349,7 @@ pub(super) static KINDS: &[Kind] = &[
         "switch-region",
         Regions,
         regions::switch,
-        &[("during", &["nothing", "split"]), MAX_LAG, ("command", &["switch", "max-lag"]), HOW],
+        &[("during", &["nothing", "split", "outage"]), MAX_LAG, ("command", &["switch", "max-lag"]), HOW],
     ),
     action(
         "promote-region",

@@ -11,6 +11,8 @@ use std::io;
 use std::time::Duration;
 
 const NODES: usize = 3;
+/// Default time after which `RecoveryBalancer` acts.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(10);
 const IS_ACTIVE: &str = "is the active region already";
 
 /// Starts a standby region, and waits until it has caught up. Returns the old nodes, or `None` if hosts are lacking.
@@ -40,6 +42,9 @@ pub(super) fn switch(site: &mut Site<'_>) -> io::Result<()> {
     if site.step.is("during", "split") {
         site.without_fault(|site| switch_during_split(site, &old))?;
     }
+    if site.step.is("during", "outage") {
+        site.without_fault(|site| outlast_outage(site, &old))?;
+    }
     site.load.fault();
     site.carry_out_as("switch", &["region", "switch", site.region], &[])?;
     site.carry_out_as("max-lag", &["region", "max-lag", "off"], &[])?;
@@ -58,6 +63,27 @@ fn switch_during_split(site: &mut Site<'_>, old: &[usize]) -> io::Result<()> {
         Some(node) => Err(io::Error::other(format!("the switch is done, but host {} still leads sessions", node + 1))),
         None => Ok(()),
     }
+}
+
+/// Cuts the standby off and stops the active region, whose most outdated node then returns first. Nobody promotes the
+/// standby, so nothing may be lost.
+fn outlast_outage(site: &mut Site<'_>, old: &[usize]) -> io::Result<()> {
+    const PAUSE: Duration = Duration::from_secs(4);
+    let standby: Vec<_> = site.members.iter().copied().filter(|node| !old.contains(node)).collect();
+    let (first, others) = old.split_at(1);
+    site.kill(first)?;
+    site.pass(PAUSE)?;
+    site.note("  the link between the regions is cut");
+    site.cluster.net().cut(old, &standby);
+    site.pass(PAUSE)?;
+    site.kill(others)?;
+    site.until_dead(old.len())?;
+    site.pass(RECOVERY_TIMEOUT)?;
+    old.iter().for_each(|one| standby.iter().for_each(|other| site.cluster.net().mend(*one, *other)));
+    site.take_back(first)?;
+    site.pass(PAUSE)?;
+    site.take_back(others)?;
+    site.until_healthy()
 }
 
 /// Loses the active region or the link to it, and promotes the standby. The old nodes may return as a standby.
