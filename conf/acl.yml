@@ -13,7 +13,7 @@
 #   topics        topic filters, one or a list. A filter that starts with a wildcard does not match topics that start
 #                 with `$`. %c stands for the client id and %u for the username. A name that is empty, contains `+`,
 #                 `#` or `/`, or starts with `$` is not substituted: an `allow` rule then allows nothing, and a `deny`
-#                 rule denies everything below that level.
+#                 rule denies everything below that level. ${clientid} and ${username} mean the same as %c and %u.
 #   users         usernames, one or a list; a trailing `*` matches any suffix. Default: all users.
 #   clients       client ids, in the same way. `%u` stands for the username.
 #   anonymous     true: only anonymous clients. false: only authenticated clients. Default: both.

@@ -1,5 +1,6 @@
 //! Parses the file of access rules from YAML, and reports all mistakes at once.
 
+use crate::pattern::with_short_placeholders;
 use crate::rule::{Action, Rule, RuleList};
 use base_files::yaml::{self, Data, Node};
 use base_types::TopicFilter;
@@ -111,7 +112,19 @@ impl Reader<'_> {
         }
         let clients = self.names(rule, "clients");
         let topics = self.topics(rule, actions.contains(&Action::Connect));
+        if !allow {
+            [&users, &clients, &topics].into_iter().flatten().for_each(|text| self.check_denied(text));
+        }
         Some(Rule { allow, actions, users, clients, anonymous, topics, is_exact, line: rule.line })
+    }
+
+    /// Refuses a name or topic that matches nothing, because later rules could then allow what it should deny (P8).
+    fn check_denied(&mut self, text: &str) {
+        if text.contains("${") {
+            self.problem(format!("{text:?} has an unknown placeholder; use `%c` (client id) or `%u` (user name)"));
+        } else if text.contains(['\n', '\r']) {
+            self.problem(format!("{text:?} has a line break; write several values as a list, [one, two]"));
+        }
     }
 
     fn flag(&mut self, rule: &Node, key: &str) -> Option<bool> {
@@ -154,6 +167,7 @@ impl Reader<'_> {
             }
             Some(value) => self.texts("topics", value),
         };
+        let topics: Vec<_> = topics.iter().map(|topic| with_short_placeholders(topic)).collect();
         for topic in &topics {
             let plain = topic.replace("%c", "c").replace("%u", "u");
             if plain.contains('%') {
@@ -171,7 +185,10 @@ impl Reader<'_> {
     }
 
     fn names(&mut self, rule: &Node, key: &str) -> Vec<String> {
-        let names = rule.get(key).map(|value| self.texts(key, value)).unwrap_or_default();
+        let mut names = rule.get(key).map(|value| self.texts(key, value)).unwrap_or_default();
+        if key == "clients" {
+            names.iter_mut().for_each(|name| *name = name.replace("${username}", "%u"));
+        }
         for name in &names {
             if name.trim_end_matches('*').contains('*') || name.ends_with("**") {
                 self.problem(format!("{key} {name:?}: `*` is allowed only as the last character"));
@@ -289,6 +306,30 @@ mod tests {
         assert!(error.contains("rule 1: topics = a, b must be a list"), "{error}");
         assert!(Rules::parse("rules:\n- deny: publish, subscribe\n  topics: 'a, b'\n").is_ok());
         assert!(Rules::parse("rules:\n- deny: all\n  clients: a,\n  topics: a\n").is_err());
+    }
+
+    #[test]
+    fn the_placeholders_of_a_jwt_work_in_a_file_too() {
+        let parse = |client, user| {
+            let text = format!("rules: [{{deny: all, topics: 'a/{client}/{user}/#', clients: '{user}:*'}}]");
+            format!("{:?}", super::RuleList::parse(&text).unwrap().0)
+        };
+        assert_eq!(parse("${clientid}", "${username}"), parse("%c", "%u"));
+    }
+
+    #[test]
+    fn a_deny_rule_that_would_match_nothing_is_refused() {
+        for (keys, expected) in [
+            ("topics: 'a/${cert_common_name}'", "unknown placeholder"),
+            ("topics: a\n  users: '${peerhost}'", "unknown placeholder"),
+            ("topics: |\n    a\n    b", "line break"),
+            ("topics: a\n  users: >\n    ann", "line break"),
+        ] {
+            let error = Rules::parse(&format!("rules:\n- deny: all\n  {keys}\n")).unwrap_err().to_string();
+            assert!(error.contains(expected), "{error}");
+            // Release 0.3.0 starts with such a rule, and it allows nothing that it was not meant to.
+            assert!(Rules::parse(&format!("rules:\n- allow: all\n  {keys}\n")).is_ok());
+        }
     }
 
     #[test]

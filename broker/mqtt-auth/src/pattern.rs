@@ -89,6 +89,11 @@ pub(crate) fn intersection(a: &str, b: &str) -> Option<String> {
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Widened(pub(crate) Pattern);
 
+/// Replaces the placeholders of EMQX by `%c` and `%u`.
+pub(crate) fn with_short_placeholders(topic: &str) -> String {
+    topic.replace("${clientid}", "%c").replace("${username}", "%u")
+}
+
 /// Replaces `%c` by the client id and `%u` by the user name. Returns [`Widened`] if a name is missing, or contains
 /// characters with a meaning in topic filters.
 pub(crate) fn substitute(text: &str, client: &str, user: Option<&str>) -> Result<String, Widened> {

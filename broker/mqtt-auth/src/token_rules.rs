@@ -1,7 +1,7 @@
 //! Access rules in a token, in the two forms of EMQX.
 
 use crate::RuleText;
-use crate::pattern::Pattern;
+use crate::pattern::{Pattern, with_short_placeholders};
 use crate::permissions::{Compiled, Entry, FilterEntry, Filters, Kinds};
 use crate::rule::{entry, readings};
 use base_types::{QoS, TopicFilter};
@@ -158,10 +158,6 @@ impl Rule {
             is_exact,
         })
     }
-}
-
-fn with_short_placeholders(topic: &str) -> String {
-    topic.replace("${clientid}", "%c").replace("${username}", "%u")
 }
 
 /// Like [`entry`], and also replaces the long placeholders, which no text after them turns into an encoded character.
