@@ -20,6 +20,7 @@ mod disk_full;
 mod durability;
 mod eight_ranges;
 mod first_screen;
+mod gateway;
 mod hostile;
 mod import;
 mod init;

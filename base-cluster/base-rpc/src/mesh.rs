@@ -71,6 +71,8 @@ impl Service {
     pub const RETAINING: Self = Self(16);
     /// `broker`: whether members of shared subscriptions on the called node would take messages.
     pub const MEMBERS: Self = Self(17);
+    /// `broker`: whether the users and rules of a listener on the called node allow a will.
+    pub const WILL_RULES: Self = Self(18);
 }
 
 /// Reason why a call to another node has no reply.

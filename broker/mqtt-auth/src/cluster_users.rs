@@ -9,7 +9,7 @@ use crate::account_files::answer;
 use crate::accounts::{Accounts, Passwords};
 use crate::provider::ProviderError;
 use crate::registry::{ProviderKind, Setup};
-use crate::{Answer, ConnectInfo, Grant, Principal, Provider, Refusal, Standing, UserName};
+use crate::{Answer, ConnectInfo, Grant, Principal, Provider, Refusal, Rights, Standing, UserName};
 pub use account::Account;
 use async_trait::async_trait;
 use base_types::TenantId;
@@ -134,6 +134,12 @@ impl ClusterUsers {
         self.0.source.get()?.incarnation(tenant, name).ok()?
     }
 
+    /// Reads the rights of a client's user. Returns `None` if the cluster has no such user or can't read it.
+    pub(crate) fn rights(&self, client: &Principal) -> Option<Rights> {
+        let json = self.source_with_users()?.get(&client.tenant, client.user.as_ref()?).ok()??;
+        Some(Account::from_json(&json)?.rights())
+    }
+
     fn has_tenants(&self) -> bool {
         self.0.has_tenants.load(Ordering::Acquire)
     }
@@ -246,10 +252,7 @@ impl Provider for ClusterAccounts {
 
     /// Reads a user who is not connected. The others have a [`ConnectedUser`].
     fn standing(&self, client: &Principal) -> Standing {
-        let user = self.users.source_with_users().zip(client.user.as_ref());
-        let json = user.and_then(|(source, user)| source.get(&client.tenant, user).ok()?);
-        let account = json.as_deref().and_then(Account::from_json);
-        account.map_or(Standing::Unknown, |account| Standing::Listed(account.rights()))
+        self.users.rights(client).map_or(Standing::Unknown, Standing::Listed)
     }
 
     fn has_tenants(&self) -> bool {

@@ -20,6 +20,7 @@ mod remote_test;
 mod retaining;
 mod retries;
 mod unconfirmed;
+mod will_rules;
 
 pub(crate) use members::Unwilling;
 pub(crate) use retaining::Unstored;
@@ -49,6 +50,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
 use tracing::debug;
 use unconfirmed::{Unconfirmed, ask_until_settled};
+use will_rules::WillResponder;
 
 /// Time limit for the answer of another node.
 const DEADLINE: Duration = Duration::from_secs(5);
@@ -110,6 +112,7 @@ impl OtherNodes {
         remote.mesh.serve(Service::MEMBERS, Arc::new(MembersResponder(Arc::downgrade(&remote))));
         remote.mesh.serve(Service::RECOUNT, Arc::new(Responder(Arc::downgrade(&remote))));
         remote.mesh.serve(Service::RETAINING, Arc::new(LagResponder(Arc::downgrade(&remote))));
+        remote.mesh.serve(Service::WILL_RULES, Arc::new(WillResponder(Arc::downgrade(&remote))));
         remote
     }
 

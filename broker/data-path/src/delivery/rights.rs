@@ -6,7 +6,7 @@ use base_types::{ClientId, ClientKey, Message, SharedFilter, SubscriptionFilter,
 use bytes::Bytes;
 use bytestring::ByteString;
 use dist_worker::api::InboxMatch;
-use inbox_api::{Adopts, Ownership, PendingWill, SessionRules};
+use inbox_api::{Adopts, InboxError, Ownership, PendingWill, SessionRules};
 use mqtt_auth::{Permissions, Principal, UserName, WillRules, without_jwt};
 use mqtt_transport::{Peer, is_chain_revoked};
 use parking_lot::RwLock;
@@ -104,25 +104,35 @@ impl Node {
         Some(WillRights { rules, name_tag: name_tag(client), listener }.encode())
     }
 
-    /// Returns whether a client may publish its will now. Its permissions may have changed since its CONNECT.
-    pub(crate) fn may_publish_will(&self, client: &ClientKey, will: &PendingWill) -> bool {
-        if self.is_certificate_revoked(will) {
-            return false;
-        }
-        let PendingWill { message: will, owner, sender, .. } = will;
-        let allows = |name: &Principal| self.access.allows_will_without_rules(name, will);
-        let is_allowed = match WillRights::of(will) {
+    /// Returns whether a client may publish its will now. Its permissions may have changed since its CONNECT. Fails if
+    /// only another node knows, and does not answer.
+    pub(crate) async fn may_publish_will(&self, client: &ClientKey, will: &PendingWill) -> Result<bool, InboxError> {
+        let PendingWill { message, owner, sender, .. } = will;
+        let of_listener =
+            if self.lacks_listener_of(message) { self.ask_listener(client, owner, message).await? } else { None };
+        let ban = self.bans.find(&client.tenant, "", &[&sender.username], sender.address, self.calendar.wall());
+        Ok(ban.is_none()
+            && !self.is_certificate_revoked(will)
+            && of_listener.unwrap_or_else(|| self.rules_allow_will(client, owner, message)))
+    }
+
+    /// Returns whether a will records a listener that this node does not have.
+    pub(crate) fn lacks_listener_of(&self, will: &Message) -> bool {
+        WillRights::of(will).is_some_and(|rights| self.access.lacks_listener(rights.listener))
+    }
+
+    /// Returns whether the users, rules and bans of this node allow a will of the user `owner`.
+    pub(crate) fn rules_allow_will(&self, client: &ClientKey, owner: &ByteString, will: &Message) -> bool {
+        match WillRights::of(will) {
             Some(WillRights { rules, name_tag, listener }) => {
                 let names = self.will_authors(client, owner, rules, name_tag);
                 names.iter().any(|it| self.access.allows_will(it, rules, listener, will)) && !self.are_banned(names)
             }
             None => {
-                let names = self.prefer_listed(self.will_names(client, owner));
-                names.iter().any(allows) && !self.are_banned(names)
+                let names = self.prefer_listed(self.principals(client, owner));
+                names.iter().any(|it| self.access.allows_will_without_rules(it, will)) && !self.are_banned(names)
             }
-        };
-        let ban = self.bans.find(&client.tenant, "", &[&sender.username], sender.address, self.calendar.wall());
-        is_allowed && ban.is_none()
+        }
     }
 
     /// Returns whether a will is cancelled because its client's certificate was revoked, or has lost its CA.
@@ -149,7 +159,7 @@ impl Node {
     /// Returns the client under the name with which it has set its will, or under several if the will doesn't tell.
     /// The other names of a renamed user must not get the will past a rule or a ban.
     fn will_authors(&self, client: &ClientKey, owner: &ByteString, rules: WillRules, tag: u32) -> Vec<Principal> {
-        let mut names = self.will_names(client, owner);
+        let mut names = self.principals(client, owner);
         if let WillRules::ClusterUser(incarnation) = rules {
             names.retain(|it| self.access.has_cluster_user(it, incarnation));
         } else if names.iter().any(|it| name_tag(it) == tag) {
@@ -158,13 +168,6 @@ impl Node {
         } else if rules == WillRules::Listed {
             names = self.prefer_listed(names);
         }
-        names
-    }
-
-    /// Like [`Self::principals`], but a user doesn't count as anonymous while a listener of another node has users.
-    fn will_names(&self, client: &ClientKey, owner: &ByteString) -> Vec<Principal> {
-        let mut names = self.principals(client, owner);
-        names.retain(|it| it.user.is_some() || owner.is_empty() || !self.access.has_users_elsewhere());
         names
     }
 
@@ -269,12 +272,14 @@ impl Node {
         result
     }
 
-    /// Returns the client under each name that the user `owner` can have.
+    /// Returns the client under each name that the user `owner` can have. A node without users counts it as anonymous
+    /// too, unless a listener of another node has users.
     pub fn principals(&self, client: &ClientKey, owner: &ByteString) -> Vec<Principal> {
         let (tenant, id) = (&client.tenant, &client.client);
         let principal = |user| Principal { tenant: tenant.clone(), user, client: id.clone(), accepted: None };
         let is_gone = |name: &str| self.access.tenant_lacks_user(tenant, name);
-        self.owners.names(tenant, owner, is_gone).into_iter().map(principal).collect()
+        let is_possible = |user: &Option<_>| user.is_some() || owner.is_empty() || !self.access.has_users_elsewhere();
+        self.owners.names(tenant, owner, is_gone).into_iter().filter(is_possible).map(principal).collect()
     }
 
     /// Returns whether a session that is stored under the name `owner` belongs to the user of a client.

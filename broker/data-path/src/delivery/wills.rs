@@ -159,6 +159,7 @@ async fn publish_will(
     if !node.refresh_access() {
         return Err(InboxError::Unavailable { cause: "this node can't read the users and rules".to_owned() });
     }
+    let is_allowed = node.may_publish_will(inbox, will).await?;
     // A will records no generation. It belongs to that of its permit if its session still exists.
     if tenant.generation() > 0 {
         let caught_up = node.inbox.linearize_range(node.inbox.number_of(inbox)).await;
@@ -179,7 +180,7 @@ async fn publish_will(
     if node.tenants.has_damaged_deletion(&inbox.tenant) {
         return Err(InboxError::Unavailable { cause: "the deletion record of the tenant is damaged".to_owned() });
     }
-    if !node.may_publish_will(inbox, will) {
+    if !is_allowed {
         node.metrics.node().denied.inc(counters::denied_publish(will.message.retain));
         node.metrics.node().dropped.inc(counters::WILL_NOT_AUTHORIZED);
         info!(client = %inbox.client, topic = ?will.message.topic.as_str(), "dropped the will of this client, because the client is no longer authorized to publish it");
@@ -407,8 +408,7 @@ mod tests {
         let rules = "rules: [{deny: publish, users: ann, topics: state}, {allow: all, topics: state}]";
         node.access.set_cluster_rules(ClusterRules::parse(rules).unwrap());
         node.access.compare_with(&[], &[serde_json::from_str(r#"{"with_users": ["secure"]}"#).unwrap()]);
-        let may_publish =
-            |owner: &str| node.may_publish_will(&id, &PendingWill { owner: owner.into(), ..pending.clone() });
+        let may_publish = |owner: &str| node.rules_allow_will(&id, &owner.into(), &pending.message);
         assert_eq!(["ann", "bob", ""].map(may_publish), [false, true, true]);
     }
 

@@ -6,7 +6,7 @@ use crate::records::counters;
 use crate::testing::{Cluster, Device, Fate, Member, clean, persistent, publish, until};
 use async_trait::async_trait;
 use base_types::{ClientId, ClientKey, Message, QoS, TenantId, TopicName, WallMs};
-use inbox_api::{Adopts, Attach, Detach, PendingWill, SessionRules, WillFate, WillSender};
+use inbox_api::{Adopts, Attach, Detach, SessionRules, WillFate};
 use inbox_store::Division;
 use management::model::BanKind;
 use mqtt_auth::{
@@ -1609,9 +1609,7 @@ async fn the_clusters_deny_rules_apply_to_the_will_that_an_older_release_has_sto
             expires_at: None,
             publisher: None,
         });
-        let sender = WillSender::default();
-        let will = PendingWill { message, delay_secs: 0, expiry_secs: None, owner: "ann".into(), sender };
-        cluster.members[0].node.may_publish_will(&client, &will)
+        cluster.members[0].node.rules_allow_will(&client, &"ann".into(), &message)
     };
     assert_eq!(["denied", "allowed-by-the-jwt"].map(is_allowed), [false, true]);
 }

@@ -117,7 +117,9 @@ impl Access {
         });
         self.comparison.lacks_anonymous.store(lacks_anonymous, Ordering::Relaxed);
         let lacks_users = layouts.iter().flat_map(|it| &it.with_users).any(lacks);
-        self.comparison.lacks_users.store(lacks_users, Ordering::Relaxed);
+        if self.comparison.lacks_users.swap(lacks_users, Ordering::Relaxed) != lacks_users {
+            self.generation.fetch_add(1, Ordering::AcqRel);
+        }
         for access in self.everywhere() {
             let setup = access.setup();
             let is_missing = others.iter().any(|other| !other.contains_key(&setup));

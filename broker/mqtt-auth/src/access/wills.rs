@@ -77,6 +77,16 @@ impl Access {
         self.at(listener).listener.as_ref().map_or_else(|| ListenerTag::new(listener, false), |own| own.tag)
     }
 
+    /// Returns whether a tag belongs to none of this node's listeners.
+    #[must_use]
+    pub fn lacks_listener(&self, tag: ListenerTag) -> bool {
+        let is_plain = || self.plain_listeners.iter().any(|name| ListenerTag::new(name, false) == tag);
+        match self.of_listener(tag) {
+            Some(access) => access.listener.is_none() && !is_plain(),
+            None => tag != ListenerTag::UNKNOWN,
+        }
+    }
+
     /// Returns the users and rules that a listener has now. Returns `None` if it had its own, and this node lacks them.
     pub(super) fn of_listener(&self, tag: ListenerTag) -> Option<&Self> {
         let as_own = ListenerTag(tag.0 | ListenerTag::HAS_OWN_ACCESS);
@@ -128,12 +138,26 @@ impl Access {
                 let lists =
                     |access: &&Self| access.names_clients() && matches!(access.standing(client), Standing::Listed(_));
                 match self.candidates(listener, lists).as_slice() {
+                    [] if let Some(rights) = self.rights_elsewhere(client, rules, listener) => {
+                        unlisted().any(|shared| allows(&shared.permissions(&rights, client, self.generation()), will))
+                    }
                     // If the user was removed, no JWT or service has authorized the will.
                     [] => self.by_name_at(client, listener).iter().any(|permissions| allows(permissions, will)),
                     listeners => listeners.iter().copied().any(allows_at),
                 }
             }
         }
+    }
+
+    /// Returns the rights of a user whose account only other nodes can check. Every node has the users of the cluster.
+    /// A user of a file keeps its will while the nodes with that file are down.
+    fn rights_elsewhere(&self, client: &Principal, rules: WillRules, listener: ListenerTag) -> Option<Rights> {
+        let is_elsewhere = self.lacks_listener(listener) && self.has_users_elsewhere();
+        if rules == WillRules::Listed {
+            return is_elsewhere.then_some(Rights::Node);
+        }
+        let has_no_users = self.of_listener(listener).is_some_and(|own| !own.names_clients());
+        self.cluster_users.rights(client).filter(|_| is_elsewhere || has_no_users)
     }
 
     /// Like [`Self::allows_will`], for a will without [`WillRules`]. If it is from release 0.3.0, a JWT or a service

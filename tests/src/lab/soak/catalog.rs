@@ -297,7 +297,7 @@ pub(super) static KINDS: &[Kind] = &[
         "deny-will",
         Access,
         denied_wills::play,
-        &[("by", &["rules", "disconnect", "ban", "listener", "certificate"])],
+        &[("by", &["rules", "disconnect", "ban", "listener", "certificate", "gateway"])],
     ),
     action("remove-worker", Access, revocations::remove_worker, &[("by", &["user", "session-end"])]),
     action(

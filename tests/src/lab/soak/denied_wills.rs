@@ -15,8 +15,11 @@ use std::time::{Duration, Instant};
 use std::{fs, io};
 
 const RULES: &str = "rules: [{deny: publish, topics: last/removed}, {allow: all, topics: ['#', '$stream/#']}]";
+const ALLOW_ALL: &str = "rules: [{allow: all, topics: '#'}]";
 /// Listeners with their own users and rules, and their ports.
 pub(super) const LISTENERS: [(&str, u16); 2] = [("apps", 1884), ("mobile", 1885)];
+/// Listener that only one node has, and its port.
+const GATEWAY: (&str, u16) = ("cameras", 1887);
 /// Users with a will each. The first one loses its access.
 pub(super) const USERS: [&str; 2] = ["removed", "kept"];
 /// Delay in seconds of a will that is published only because its session ends.
@@ -27,6 +30,7 @@ pub(super) fn play(site: &mut Site<'_>) -> io::Result<()> {
     match site.step.get("by") {
         "disconnect" => site.without_fault(super::service::disconnect_during_check),
         "listener" => site.without_fault(deny_at_listener),
+        "gateway" => site.without_fault(deny_at_gateway),
         "certificate" => site.without_fault(super::certificates::revoke),
         _ => site.without_fault(deny_in_tenant),
     }
@@ -91,14 +95,16 @@ pub(super) fn write_files(directory: &Path, listener: &str, users: &[&str], rule
 
 /// Writes the files of the [`LISTENERS`], with all [`USERS`] and no restrictions.
 pub(super) fn reset_listeners(directory: &Path) -> io::Result<()> {
-    LISTENERS
-        .iter()
-        .try_for_each(|(name, _)| write_files(directory, name, &USERS, "rules: [{allow: all, topics: '#'}]"))
+    LISTENERS.iter().try_for_each(|(name, _)| write_files(directory, name, &USERS, ALLOW_ALL))
 }
 
 /// Returns the arguments that give a node the [`LISTENERS`].
 pub(super) fn listener_arguments(directory: &Path) -> Vec<String> {
-    let settings = LISTENERS.into_iter().flat_map(|(name, port)| {
+    arguments_for(&LISTENERS, directory)
+}
+
+fn arguments_for(listeners: &[(&str, u16)], directory: &Path) -> Vec<String> {
+    let settings = listeners.iter().flat_map(|(name, port)| {
         let file = |extension| directory.join(name).with_extension(extension).display().to_string();
         let values = [
             ("host", "0.0.0.0".to_owned()),
@@ -113,19 +119,48 @@ pub(super) fn listener_arguments(directory: &Path) -> Vec<String> {
 
 /// Removes a user from the files of one listener, and denies its will there. The other listener must not allow it.
 fn deny_at_listener(site: &mut Site<'_>) -> io::Result<()> {
-    let ((listener, port), directory) = (LISTENERS[1], site.cluster.directory().to_owned());
-    let node = site.draw_working()?;
-    let mqtt = site.cluster.mqtt(node);
-    until_removed_user_is(site, port, true)?;
+    let (node, members) = (site.draw_working()?, site.members.clone());
+    leave_wills_and_revoke(site, LISTENERS[1], node, &members)?;
+    end_listed_sessions(site)?;
+    reset_listeners(site.cluster.directory())
+}
+
+/// Like [`deny_at_listener`], for a listener that only one node has. The other nodes must go by its files.
+fn deny_at_gateway(site: &mut Site<'_>) -> io::Result<()> {
+    let (node, directory, arguments) =
+        (site.draw_working()?, site.cluster.directory().to_owned(), site.arguments.clone());
+    let restart = |site: &mut Site<'_>, arguments| {
+        site.stop(&[node])?;
+        site.arguments = arguments;
+        site.launch(node)?;
+        site.until_healthy()
+    };
+    write_files(&directory, GATEWAY.0, &USERS, ALLOW_ALL)?;
+    restart(site, [arguments.clone(), arguments_for(&[GATEWAY], &directory)].concat())?;
+    leave_wills_and_revoke(site, GATEWAY, node, &[node])?;
+    let mut watcher = Client::connect(site.cluster.mqtt(node), &Connect::clean(Level::V5, "watcher-of-wills"))?;
+    subscribe(&mut watcher, "last/#")?;
+    USERS.into_iter().try_for_each(|user| site.insist(&["client", user, "--end-session", "--yes"]))?;
+    check_first(site, watcher, true)?;
+    restart(site, arguments)
+}
+
+/// Leaves a waiting will of each user at a listener of `node`. Then revokes the first user's access there, and waits
+/// until all `nodes` with that listener know.
+fn leave_wills_and_revoke(
+    site: &mut Site<'_>,
+    (listener, port): (&str, u16),
+    node: usize,
+    nodes: &[usize],
+) -> io::Result<()> {
+    until_removed_user_is(site, nodes, port, true)?;
     for user in USERS {
         let topic = format!("last/{user}");
         let connect = Connect { login: Some((user, PASSWORD)), ..with_will(user, &topic, FOR_EVER) };
-        drop(Client::connect(SocketAddr::new(mqtt.ip(), port), &connect)?);
+        drop(Client::connect(SocketAddr::new(site.cluster.mqtt(node).ip(), port), &connect)?);
     }
-    write_files(&directory, listener, &USERS[1..], RULES)?;
-    until_removed_user_is(site, port, false)?;
-    end_listed_sessions(site)?;
-    reset_listeners(&directory)
+    write_files(site.cluster.directory(), listener, &USERS[1..], RULES)?;
+    until_removed_user_is(site, nodes, port, false)
 }
 
 /// Calls [`end_sessions`] at the listener that keeps all [`USERS`].
@@ -135,11 +170,11 @@ pub(super) fn end_listed_sessions(site: &mut Site<'_>) -> io::Result<()> {
     end_sessions(site, SocketAddr::new(mqtt.ip(), LISTENERS[0].1), mqtt, |_| PASSWORD.to_owned())
 }
 
-/// Waits until all members admit the user `removed` at this port, or refuse it.
-fn until_removed_user_is(site: &mut Site<'_>, port: u16, admitted: bool) -> io::Result<()> {
+/// Waits until all `nodes` admit the user `removed` at this port, or refuse it.
+fn until_removed_user_is(site: &mut Site<'_>, nodes: &[usize], port: u16, admitted: bool) -> io::Result<()> {
     let probe = Connect { login: Some((USERS[0], PASSWORD)), ..Connect::clean(Level::V5, "probe-of-listener") };
     site.until(TIMEOUT, |site| {
-        let mut addresses = site.members.iter().map(|node| SocketAddr::new(site.cluster.mqtt(*node).ip(), port));
+        let mut addresses = nodes.iter().map(|node| SocketAddr::new(site.cluster.mqtt(*node).ip(), port));
         let expected = if admitted { 0 } else { 0x86 };
         let behind = addresses.find(|at| Client::refused(*at, &probe).ok() != Some(expected));
         Ok(behind.map(|at| format!("{at} has not reloaded its users")))

@@ -398,4 +398,17 @@ mod tests {
         drop(leaving);
         assert_eq!([other.payload().await, other.payload().await], ["1", "2"]);
     }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_node_without_users_does_not_take_the_member_of_another_nodes_listener_for_anonymous() {
+        let cluster = Cluster::start(1).await;
+        let (node, tenant, client) = (&cluster.members[0].node, TenantId::default(), ClientId::new("worker").unwrap());
+        let id = base_types::ClientKey { tenant, client };
+        let users = || node.principals(&id, &"ann".into()).into_iter().map(|it| it.user.is_some()).collect::<Vec<_>>();
+        assert_eq!(users(), [false, true]);
+        let generation = node.access.generation_of_all();
+        node.access.compare_with(&[], &[serde_json::from_str(r#"{"with_users": ["secure"]}"#).unwrap()]);
+        assert_eq!(users(), [true]);
+        assert!(node.access.generation_of_all() > generation, "cached permissions are outdated");
+    }
 }

@@ -1,0 +1,112 @@
+//! Tests of wills whose listener only one node has, while another node publishes them.
+
+use hermod_tests::lab::{Cluster, ClusterSetup, Net};
+use hermod_tests::wire::{Connect, Level, Will};
+use hermod_tests::{Client, free_port, wait_until};
+use mqtt_auth::{HashCost, hash_password};
+use std::net::SocketAddr;
+use std::path::Path;
+use std::time::Duration;
+use std::{fs, io};
+
+const LIMIT: Duration = Duration::from_secs(120);
+const PASSWORD: &str = "willow-58";
+/// Delay in seconds of a will that is published only because its session ends.
+const FOR_EVER: u32 = 86_400;
+
+/// Cluster in which one follower of the session store has the listener `cameras`.
+struct Site<'a> {
+    cluster: Cluster<'a>,
+    gateway: usize,
+    cameras: SocketAddr,
+    /// Client of another node that gets all wills.
+    watcher: Client,
+}
+
+impl<'a> Site<'a> {
+    /// Starts the cluster. `auth` are the settings of the listener.
+    fn start(net: &'a Net, directory: &Path, auth: &[&str]) -> io::Result<Self> {
+        let mut cluster = Cluster::start(net, ClusterSetup::of(3)?, directory, LIMIT)?;
+        let leader = cluster.wait_leader("inbox", LIMIT)?;
+        let gateway = (leader + 1) % 3;
+        let cameras = SocketAddr::new(cluster.mqtt(gateway).ip(), free_port()?);
+        let address = [format!("host={}", cameras.ip()), format!("port={}", cameras.port())];
+        let settings = address.into_iter().chain(auth.iter().map(|setting| format!("auth.{setting}")));
+        let arguments = settings.map(|setting| format!("-DmqttServiceConfig.server.listeners.cameras.{setting}"));
+        cluster.kill(gateway)?;
+        cluster.change_arguments(arguments.chain(["-Dauth.reloadIntervalSec=1".to_owned()]).collect());
+        cluster.launch(gateway)?;
+        cluster.wait_whole(LIMIT)?;
+        let mut watcher = Client::connect(cluster.mqtt(leader), &Connect::persistent(Level::V5, "watcher"))?;
+        watcher.subscribe("state/#", 1)?;
+        Ok(Self { cluster, gateway, cameras, watcher })
+    }
+
+    /// Connects a camera with a will on `state/ID`.
+    fn connect(&self, id: &str, user: &str, delay: u32) -> io::Result<Client> {
+        let will = Some(Will { topic: &format!("state/{id}"), payload: id, delay });
+        let connect = Connect { login: Some((user, PASSWORD)), will, ..Connect::persistent(Level::V5, id) };
+        Client::connect(self.cameras, &connect)
+    }
+
+    fn run(&self, command: &[&str]) -> io::Result<()> {
+        let (code, output) = self.cluster.run(self.gateway, command)?;
+        assert_eq!(code, Some(0), "{output}");
+        Ok(())
+    }
+
+    /// Ends a camera's session, which makes its will due, and waits until a node has dropped that will.
+    fn expect_dropped(&self, id: &str) -> io::Result<()> {
+        self.run(&["client", id, "--end-session", "--yes"])?;
+        let is_counted = |line: &str| line.contains("will_not_authorized") && line.ends_with(" 1");
+        wait_until("the will is dropped", LIMIT, || {
+            Ok((0..3).any(|node| self.cluster.get(node, "/metrics").is_ok_and(|(_, it)| it.lines().any(is_counted))))
+        })
+    }
+}
+
+fn write_users(file: &Path, users: &[&str]) -> io::Result<()> {
+    let hash = hash_password(PASSWORD.as_bytes(), HashCost::minimal()).map_err(io::Error::other)?;
+    fs::write(file, users.iter().map(|user| format!("{user}:{hash}\n")).collect::<String>())
+}
+
+#[test]
+fn the_users_file_of_a_gateway_decides_about_wills_until_that_node_is_down() -> io::Result<()> {
+    let (net, scratch) = (Net::loopback(3), tempfile::tempdir()?);
+    let file = scratch.path().join("cameras.txt");
+    write_users(&file, &["ann", "bob"])?;
+    let mut site = Site::start(&net, scratch.path(), &[&format!("usersFile={}", file.display())])?;
+
+    drop(site.connect("removed", "bob", FOR_EVER)?);
+    write_users(&file, &["ann"])?;
+    let bob = Connect { login: Some(("bob", PASSWORD)), ..Connect::clean(Level::V5, "probe") };
+    wait_until("the file is reloaded", LIMIT, || Ok(Client::refused(site.cameras, &bob).ok() == Some(0x86)))?;
+    site.expect_dropped("removed")?;
+
+    drop(site.connect("lost", "ann", 0)?);
+    assert_eq!(site.watcher.message()?.payload, "lost");
+
+    let _camera = site.connect("orphan", "ann", 0)?;
+    site.cluster.kill(site.gateway)?;
+    assert_eq!(site.watcher.message()?.payload, "orphan");
+    Ok(())
+}
+
+#[test]
+fn the_own_rules_of_a_user_decide_about_its_wills_on_nodes_without_users() -> io::Result<()> {
+    let (net, scratch) = (Net::loopback(3), tempfile::tempdir()?);
+    let mut site = Site::start(&net, scratch.path(), &["providers=[clusterUsers]"])?;
+    let ann = serde_json::json!({"name": "ann", "password": PASSWORD}).to_string();
+    assert_eq!(site.cluster.ask(site.gateway, "POST /api/v1/users", &ann)?.0, 200);
+    drop(site.connect("denied", "ann", FOR_EVER)?);
+    site.run(&["user", "rules", "ann", "--publish", "state/orphan"])?;
+    site.expect_dropped("denied")?;
+
+    let rules = scratch.path().join("acl.yml");
+    fs::write(&rules, "rules: [{allow: subscribe, topics: 'state/#'}]")?;
+    site.run(&["acl", "set", &rules.to_string_lossy()])?;
+    let _camera = site.connect("orphan", "ann", 0)?;
+    site.cluster.kill(site.gateway)?;
+    assert_eq!(site.watcher.message()?.payload, "orphan");
+    Ok(())
+}
