@@ -6,7 +6,9 @@
 use super::known_nodes::{KnownNode, KnownNodes};
 use super::status::Status;
 use base_cluster::{Cluster, Facts, Members};
+use base_rpc::Reach;
 use base_types::NodeId;
+use futures_util::future::join_all;
 use management::Condition;
 use management::model::Alarm;
 use mqtt_auth::{Access, AccessDigests, Layout};
@@ -24,6 +26,8 @@ const KEY: &str = "access-files";
 const ABSENT_KEY: &str = "absent-listeners";
 /// Interval at which the list of known nodes is read again, because it reports no changes.
 const LOOK_AGAIN: Duration = Duration::from_secs(1);
+/// Interval at which this node looks for nodes that it reaches only over TCP.
+const FETCH_EVERY: Duration = Duration::from_millis(250);
 
 /// Listeners of a node that is down. Gossip forgets such a node, and some of the others may have missed its last start.
 #[derive(PartialEq, Serialize, Deserialize)]
@@ -49,6 +53,22 @@ pub(crate) fn publish(cluster: &Cluster, access: &Access) {
 /// Compares the rules of this node with those of the other nodes whenever either change, until `stop`. Nodes that are
 /// down count too, because offline sessions wait for their return.
 pub(crate) async fn compare_rules(status: Arc<Status>, access: Arc<Access>, stop: CancellationToken) {
+    tokio::join!(keep_comparing(&status, &access, &stop), stop.run_until_cancelled(fetch_without_gossip(&status)));
+}
+
+/// Fetches the listeners of the nodes that answer over TCP, but not by gossip. This node can catch up with their Raft
+/// logs, and then serves their sessions. Never returns.
+async fn fetch_without_gossip(status: &Status) {
+    loop {
+        let members = status.cluster.members().borrow().clone();
+        let unheard = status.rpc.peers().into_iter();
+        let unheard = unheard.filter(|peer| peer.reach == Reach::Reachable && !is_live(&members, peer.run.node));
+        join_all(unheard.map(|peer| status.cluster.fetch_facts(&*status.rpc, peer.run.node))).await;
+        tokio::time::sleep(FETCH_EVERY).await;
+    }
+}
+
+async fn keep_comparing(status: &Status, access: &Access, stop: &CancellationToken) {
     let cluster = &status.cluster;
     let (mut facts, mut members, mut compared) = (cluster.facts(), cluster.members(), Default::default());
     let mut published = Vec::new();
