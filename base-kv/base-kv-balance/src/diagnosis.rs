@@ -209,6 +209,7 @@ fn examine(landscape: &Landscape, view: &ReplicaView, wanted: u32, problems: &mu
             let leads = |id: &ReplicaId| votes(id).is_some_and(|there| there.role == Role::Leader && there.working);
             view.voters.iter().find(|(id, _)| leads(id)).map(|(id, home)| (*id, *home))
         })
+        .or_else(|| leader_without_gossip(landscape, view))
         .filter(|_| !has_lost_its_leader(landscape, view));
     let lag = if leader.is_some() { lag(landscape, view) } else { BTreeMap::new() };
     let faults = |replica: ReplicaId, home: NodeId| absence(landscape, range, replica, home);
@@ -294,6 +295,14 @@ fn lag(landscape: &Landscape, leader: &ReplicaView) -> BTreeMap<ReplicaId, u64> 
         Some((*id, leader.last.1.saturating_sub(last)))
     };
     leader.matched.iter().filter_map(lag).collect()
+}
+
+/// Returns the leader that this node's replica follows, although gossip has declared its node dead.
+fn leader_without_gossip(landscape: &Landscape, view: &ReplicaView) -> Option<(ReplicaId, NodeId)> {
+    let mut own = landscape.nodes.get(&landscape.me)?.replicas.iter();
+    let own = own.find(|own| own.range == view.range && own.working_since.is_some() && own.term >= view.term)?;
+    let (leader, home) = own.voters.get_key_value(&own.leader?)?;
+    matches!(landscape.nodes.get(home)?.liveness, Liveness::Dead(_)).then_some((*leader, *home))
 }
 
 /// Returns whether the voter on this node has lost its leader. It notices that before gossip declares the leader's node

@@ -1,5 +1,4 @@
-//! Tests the diagnosis of a range that still needs the vote of an evicted node, and of one whose voters are not known
-//! yet.
+//! Tests the diagnosis of a range whose leader gossip has given up, and of one whose voters are not known yet.
 
 use base_kv_api::balance::{Joined, Landscape, Liveness, NodeView, ReplicaView, Role};
 use base_kv_api::recovery::{Answer, Member, Standing, Survey};
@@ -74,6 +73,20 @@ fn a_range_that_works_by_the_vote_of_an_evicted_node_is_available_and_says_what_
     let [problem] = seen.problems.as_slice() else { panic!("{seen:?}") };
     assert!(matches!(problem.kind, ProblemKind::UnderReplicated { in_sync: 1, .. }), "{problem}");
     assert!(problem.to_string().contains("start that node again, or stop it and run `hermod recover`"), "{problem}");
+}
+
+/// Only the UDP port of the leader's node is blocked.
+#[test]
+fn a_range_is_available_while_this_node_follows_a_leader_that_gossip_takes_for_dead() {
+    let mut landscape = landscape(Vec::new());
+    landscape.nodes.get_mut(&NodeId(2)).unwrap().liveness = Liveness::Dead(Duration::from_secs(60));
+    landscape.nodes.get_mut(&NodeId(3)).unwrap().liveness = Liveness::Alive;
+    let found = diagnose(&landscape, 3);
+    assert_eq!((found.ranges[0].leader, found.tolerates), (Some((2.into(), NodeId(2))), 0));
+    assert!(matches!(found.problems[0].kind, ProblemKind::UnderReplicated { in_sync: 2, .. }), "{found:?}");
+
+    landscape.nodes.get_mut(&NodeId(1)).unwrap().replicas[0].working_since = None;
+    assert!(matches!(diagnose(&landscape, 3).problems[0].kind, ProblemKind::NoLeader));
 }
 
 /// An operator must not recover a range that is just being created.
