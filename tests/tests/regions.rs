@@ -129,6 +129,9 @@ fn with_a_limit_for_the_lag_the_active_region_stops_before_the_standby_takes_ove
     assert_eq!(client.closed()?, Some(0x9C));
     assert_eq!(Client::refused(address, &device)?, 0x88);
     assert_eq!(cluster.ask(0, "POST /api/v1/publish", r#"{"topic": "a", "payload": "x", "qos": 1}"#)?.0, 503);
+    let restore = serde_json::json!({"backup": "b", "atMillis": 1, "only": ["sessions"]}).to_string();
+    let (status, why) = cluster.ask(0, "POST /api/v1/restore", &restore)?;
+    assert!(status == 503 && why.contains("standby region is silent"), "{status}: {why}");
     until_says(&cluster, 0, "status", false, "`hermod region max-lag off` lets the cluster go on")?;
     cluster.resume(2)?;
     // A lease lasts for the limit minus the lag, so the first one after the pause can end at once.

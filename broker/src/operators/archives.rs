@@ -3,6 +3,7 @@
 
 use super::Nodes;
 use super::deleted_tenants::TenantFilter;
+use crate::services::errors::check_lease;
 use base_kv_api::Visit;
 use base_kv_api::balance::{Liveness, Role};
 use base_kv_api::recovery::{Archive, Fork};
@@ -124,6 +125,7 @@ impl Nodes {
     pub(super) async fn import_archive(&self, part: ArchiveImport) -> Result<ImportedPart, AskError> {
         let (found, after) = (self.archive(&part.replica).await?, position(&part.after)?);
         let tenants = self.tenant_filter(&found, part.reused_tenant).await?;
+        check_lease(&self.node)?;
         let imported = self.import_part(found, after, &tenants).await;
         // A request that has failed may have added data too.
         self.check_admitted(&tenants).await?;

@@ -1,8 +1,9 @@
 //! Turns errors of the node into answers for operators.
 
 use crate::cluster::AgreeError;
+use hermod_data_path::delivery::node::Node;
 use inbox_store::StreamError;
-use management::AskError;
+use management::{AskError, Condition};
 use retain_store::api::RetainError;
 use std::fmt::Display;
 
@@ -53,4 +54,9 @@ pub(crate) fn pending(cause: impl Display) -> AskError {
     AskError::Failed(format!(
         "the change is stored, but pending: {cause}; the cluster completes it by itself, and it is safe to repeat"
     ))
+}
+
+/// Refuses to add data in a region that the lag limit has stopped, because a promotion may have replaced it.
+pub(crate) fn check_lease(node: &Node) -> Result<(), AskError> {
+    if node.conditions.has(Condition::NoLease) { Err(AskError::Failed(Condition::NoLease.alarm().why)) } else { Ok(()) }
 }

@@ -8,7 +8,7 @@ use super::{Backups, commit_everywhere, random_number};
 use crate::cluster::SharedSettings;
 use crate::services::bridges::Bridges;
 use crate::services::deletions::{Deletions, is_reused_since};
-use crate::services::errors::{not_agreed, not_retained};
+use crate::services::errors::{check_lease, not_agreed, not_retained};
 use backup_file::{StoredWill, fits};
 use base_types::{TenantId, WallMs};
 use bytes::Bytes;
@@ -301,6 +301,7 @@ impl Backups {
 
     /// Begins a restore, or continues the same one after an interruption.
     pub(crate) async fn begin_restore(&self, wanted: ToRestore) -> Result<Restore, AskError> {
+        check_lease(&self.node)?;
         let fresh = random_number().map_err(|error| AskError::Failed(error.to_string()))?;
         let begun = Progress::all(&self.notes).into_iter().find(|progress| progress.wanted == wanted);
         let progress = if let Some(begun) = begun {
@@ -417,6 +418,7 @@ impl Backups {
 
     /// Returns the restore `run` and its number. From time to time, lets all nodes know that it goes on.
     async fn restore_goes_on(&self, run: &str) -> Result<(Progress, u64), AskError> {
+        check_lease(&self.node)?;
         let progress = Progress::all(&self.notes).into_iter().find(|progress| progress.run == run);
         let Some((progress, source)) = progress.zip(run_number(run)) else {
             return Err(AskError::absent(format!("there is no restore with the number {run:?}")));
