@@ -163,6 +163,13 @@ fn only_a_refused_connection_is_certain_for_the_user_of_a_jwt() {
 }
 
 #[test]
+fn an_account_behind_a_service_makes_nothing_certain() {
+    let mut access = open(Standing::Listed(Rights::Node), Some(CLUSTER), None);
+    access.providers.insert(0, (HttpService::NAME.to_owned(), Arc::new(Fixed(Standing::NoList))));
+    assert!(!access.explain(principal(Some("ann"), "c"), &Attempt::Publish(topic("a/y"), Q1, false)).is_certain);
+}
+
+#[test]
 fn a_certificate_provider_makes_nothing_certain_for_the_user_of_a_jwt() {
     let mut access = open(Standing::NoList, Some(CLUSTER), None);
     let certificates = Arc::new(Fixed(Standing::Listed(Rights::Node)));

@@ -2,6 +2,7 @@
 
 use super::{Access, Anonymous};
 use crate::certificate::Certificate;
+use crate::http_service::HttpService;
 use crate::permissions::{Entry, Origin, is_reserved};
 use crate::{
     Permissions, Principal, ProviderKind, Rights, RuleText, Source, Standing, StreamDenial, StreamReading, Subscribing,
@@ -109,6 +110,11 @@ impl Access {
                 // It lists every name, also those that other providers have rules for.
                 Standing::Listed(_) if name == Certificate::NAME => has_certificates = true,
                 Standing::Listed(rights) => listed = listed.or(Some(rights)),
+                // The service decides about every password, so no later provider is asked.
+                Standing::NoList if name == HttpService::NAME => {
+                    has_list = false;
+                    break;
+                }
                 Standing::NoList => has_list = false,
                 Standing::Unknown => {}
             }
