@@ -52,7 +52,8 @@ impl Status {
             "this node is new, and node {node} is down and still has votes, so some data has too few copies. If that \
              node is gone for good, `hermod evict {node}` lets other nodes take its votes at once"
         );
-        Some(Condition::WaitsForVotes.because(why))
+        let listener = ". That also ends the protection of the sessions of a listener that only that node has";
+        Some(Condition::WaitsForVotes.because(why + if self.had_own_listener(node) { listener } else { "" }))
     }
 
     /// Returns the predecessors of this node that vote in a range in which it has no committed vote.
