@@ -237,11 +237,13 @@ fn program(setup: &NodeSetup) -> io::Result<PathBuf> {
 /// # Errors
 /// The program is not built.
 pub fn hermod() -> io::Result<PathBuf> {
-    if let Some(path) = env::var_os("HERMOD") {
-        return std::path::absolute(path);
-    }
+    env::var_os("HERMOD").map_or_else(hermod_of_this_build, std::path::absolute)
+}
+
+fn hermod_of_this_build() -> io::Result<PathBuf> {
+    // A test program is in `PROFILE/build/PACKAGE/HASH/out`, and a tool in `PROFILE`.
     let this = env::current_exe()?;
-    let found = this.ancestors().skip(1).take(2).map(|directory| directory.join("hermod")).find(|path| path.is_file());
+    let found = this.ancestors().skip(1).take(5).map(|directory| directory.join("hermod")).find(|path| path.is_file());
     found.ok_or_else(|| io::Error::other("the program `hermod` is not built; run `make build` or `cargo build`"))
 }
 
@@ -264,4 +266,14 @@ pub fn accepts_clients(to: SocketAddr) -> bool {
         Ok(matches!(wire::parse(Level::V4, answer[0], &answer[2..])?, Incoming::ConnAck { code: 0 | 4 | 5, .. }))
     };
     attempt().unwrap_or(false)
+}
+
+#[cfg(test)]
+mod tests {
+    /// CI sets `HERMOD`, so no other test would notice there if Cargo moved the test programs.
+    #[test]
+    fn the_tests_find_the_program_without_a_variable() {
+        let found = super::hermod_of_this_build().unwrap();
+        assert!(found.with_file_name("build").is_dir(), "{}", found.display());
+    }
 }
