@@ -45,8 +45,9 @@ def copy_libraries(source: Path, target: Path) -> None:
 
     def unneeded(folder: str, names: list[str]) -> list[str]:
         if Path(folder) == source:
-            return [name for name in names if name not in (".fingerprint", "build", "deps")]
-        return [name for name in names if "." not in name] if Path(folder) == source / "deps" else []
+            return [name for name in names if name != "build"]
+        files = [Path(folder, name) for name in names if "." not in name and not name.startswith("build_script")]
+        return [file.name for file in files if file.is_file() and os.access(file, os.X_OK)]
 
     shutil.copytree(source, target, ignore=unneeded)
 
@@ -103,7 +104,8 @@ def main() -> None:
         copy = Path(name) / "hermod"
         copy_without_patches(copy)
         environment |= installed | {"CARGO_TARGET_DIR": str(copy / "target")}
-        copy_libraries(Path(patched["out_dir"]).parents[2], copy / "target/debug")
+        # The output of a build script is in PROFILE/build/PACKAGE/HASH/out.
+        copy_libraries(Path(patched["out_dir"]).parents[3], copy / "target/debug")
         # With `--examples`, the crates have the same features as in the build of `make test`.
         unpatched = build(copy, environment, "--workspace", "--bin", "hermod", "--examples")
         packages = subprocess.run(["cargo", "tree", "--package", "hermod"], cwd=copy, check=True, capture_output=True)
