@@ -138,6 +138,8 @@ pub struct NodeView {
     pub region: RegionState,
     /// The node has reported its replicas, so `replicas` is valid. Until then its replicas are unknown.
     pub known: bool,
+    /// The node has not answered this one since this one started, although others may have passed on its reports.
+    pub unmet: bool,
     /// The node's replicas of this store.
     pub replicas: Vec<ReplicaView>,
     /// Options with which the node runs the balancers of this store ([`Balancer::settings`]), by balancer and option,
@@ -168,6 +170,7 @@ impl NodeView {
             load: Load::default(),
             region: RegionState::Active,
             known: false,
+            unmet: false,
             replicas: Vec::new(),
             settings: BTreeMap::new(),
         }

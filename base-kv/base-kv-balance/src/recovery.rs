@@ -195,7 +195,7 @@ pub(crate) fn is_lost(landscape: &Landscape, member: &Member) -> bool {
 /// Returns whether this node has not met the node of a lost voter since its start.
 fn is_unmet(landscape: &Landscape, voter: &Member) -> bool {
     let node = landscape.nodes.get(&voter.node);
-    node.is_some_and(|node| !node.known && matches!(node.liveness, Liveness::Dead(_)))
+    node.is_some_and(|node| (node.unmet || !node.known) && matches!(node.liveness, Liveness::Dead(_)))
 }
 
 /// Returns why a recovery could lose acknowledged entries, and which nodes to start instead, as in "node 2 may have …:

@@ -20,6 +20,8 @@ use base_types::NodeId;
 use hermod_data_path::balancing::{Balancing, Setting};
 use inbox_store::InboxStore;
 use management::model::EventKind;
+use parking_lot::Mutex;
+use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use tokio_util::sync::CancellationToken;
@@ -44,6 +46,8 @@ pub(crate) struct Control {
     /// This node is about to stop, or was taken out for maintenance.
     draining: Arc<AtomicBool>,
     known_nodes: KnownNodesList,
+    /// Nodes that have answered a call since this node started.
+    met: Mutex<BTreeSet<NodeId>>,
     names: Arc<Names>,
     reports: Arc<Reports>,
     active_region: Arc<ActiveRegion>,
@@ -99,6 +103,7 @@ impl Control {
             inbox,
             settings,
             logged: AtomicU64::new(0),
+            met: Mutex::default(),
             draining,
             known_nodes,
             names,

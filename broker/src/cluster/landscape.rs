@@ -116,6 +116,7 @@ impl Picture<'_> {
                 load: balance::Load::default(),
                 region: balance::RegionState::Active,
                 known: replicas.is_some(),
+                unmet: false,
                 replicas: replicas.unwrap_or_default(),
                 settings: report.map(|report| report.settings.clone()).unwrap_or_default(),
             };

@@ -42,6 +42,7 @@ pub(crate) fn nodes(count: u64) -> Landscape {
         load: Load::default(),
         region: base_kv_api::balance::RegionState::Active,
         known: true,
+        unmet: false,
         replicas: Vec::new(),
         settings: BTreeMap::new(),
     };

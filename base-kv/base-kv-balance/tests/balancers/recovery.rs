@@ -116,6 +116,9 @@ fn a_node_that_has_just_started_waits_some_minutes_for_the_others() {
     let (at, why) = recovers(RecoveryMode::Lossy, &alone);
     assert_eq!(at, Some(Duration::from_secs(300)));
     assert!(why.contains("its nodes may still be starting"), "{why}");
+    let mut by_hearsay = lost_majority(3, &[1], false, true);
+    by_hearsay.nodes.values_mut().for_each(|node| node.unmet = node.liveness != Liveness::Alive);
+    assert_eq!(recovers(RecoveryMode::Lossy, &by_hearsay).0, at, "a standby has passed on their reports");
     // Once the node has met the others, they are lost as soon as they are dead for the usual time.
     assert_eq!(recovers(RecoveryMode::Lossy, &lost_majority(3, &[1], false, true)).0, Some(TIMEOUT));
 }

@@ -5,7 +5,7 @@ use super::Control;
 use crate::cluster::landscape::Picture;
 use crate::cluster::names::names;
 use crate::cluster::{facts, room};
-use base_cluster::Member;
+use base_cluster::{Member, Members};
 use base_kv_api::balance::{Joined, Landscape, Liveness};
 use base_kv_balance::{Diagnosis, OtherSetting, Outcome, Problem, ProblemKind, Record};
 use base_kv_balance::{diagnose, other_settings, unlabelled};
@@ -40,6 +40,7 @@ impl Control {
             surveys: self.balancing.recent_surveys(),
             ..picture.landscape(self.store, self.host.replicas(self.store))
         };
+        self.mark_unmet(&mut landscape, &members);
         // The expected nodes count like seeds.
         let met = landscape.nodes.values().filter(|node| node.liveness == Liveness::Alive && node.known).count();
         landscape.missing_seeds = landscape.missing_seeds.max(self.expected_nodes.saturating_sub(met));
@@ -57,6 +58,16 @@ impl Control {
         }
         room::mark_full(&mut landscape, &reports);
         landscape
+    }
+
+    /// Marks the nodes that have not answered this one since its start.
+    fn mark_unmet(&self, landscape: &mut Landscape, members: &Members) {
+        let mut met = self.met.lock();
+        met.extend(members.nodes.values().filter(|member| member.rpc == Some(true)).map(|member| member.run.node));
+        met.retain(|node| landscape.nodes.contains_key(node));
+        for (id, node) in &mut landscape.nodes {
+            node.unmet = *id != members.me && !met.contains(id);
+        }
     }
 
     /// Returns the Raft groups (ranges) of the store, and their problems.

@@ -81,7 +81,7 @@ fn outlast_outage(site: &mut Site<'_>, old: &[usize]) -> io::Result<()> {
     site.pass(RECOVERY_TIMEOUT)?;
     old.iter().for_each(|one| standby.iter().for_each(|other| site.cluster.net().mend(*one, *other)));
     site.take_back(first)?;
-    site.pass(PAUSE)?;
+    site.pass(RECOVERY_TIMEOUT + 2 * PAUSE)?;
     site.take_back(others)?;
     site.until_healthy()
 }

@@ -22,6 +22,7 @@ impl World {
             load: base_kv_api::balance::Load::default(),
             region: base_kv_api::balance::RegionState::Active,
             known: true,
+            unmet: false,
             replicas: node.disk.iter().map(|replica| replica.view.clone()).collect(),
             settings: node.controller.settings(),
         }
