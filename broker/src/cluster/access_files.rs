@@ -6,7 +6,7 @@
 use super::known_nodes::{KnownNode, KnownNodes};
 use super::status::Status;
 use base_cluster::{Cluster, Facts, Members};
-use base_rpc::Reach;
+use base_rpc::{PeerStatus, Reach};
 use base_types::NodeId;
 use futures_util::future::join_all;
 use management::Condition;
@@ -58,11 +58,20 @@ pub(crate) async fn compare_rules(status: Arc<Status>, access: Arc<Access>, stop
 
 /// Fetches the listeners of the nodes that answer over TCP, but not by gossip. This node can catch up with their Raft
 /// logs, and then serves their sessions. Never returns.
+///
+/// The listeners come with all other gossip values. So evicted nodes are left out, and so is an upgrade, during which
+/// those values include API tokens and bans.
 async fn fetch_without_gossip(status: &Status) {
     loop {
         let members = status.cluster.members().borrow().clone();
-        let unheard = status.rpc.peers().into_iter();
-        let unheard = unheard.filter(|peer| peer.reach == Reach::Reachable && !is_live(&members, peer.run.node));
+        let is_unheard = |peer: &PeerStatus| {
+            peer.reach == Reach::Reachable
+                && !is_live(&members, peer.run.node)
+                && status.host.log_format().writes() >= metadata_store::LOG_FORMAT
+                && !status.known_nodes.is_gone(peer.run.node, &members)
+                && !status.evicted().iter().any(|gone| gone.node == peer.run.node && *gone >= peer.run)
+        };
+        let unheard = status.rpc.peers().into_iter().filter(is_unheard);
         join_all(unheard.map(|peer| status.cluster.fetch_facts(&*status.rpc, peer.run.node))).await;
         tokio::time::sleep(FETCH_EVERY).await;
     }

@@ -135,6 +135,7 @@ pub(super) static CLUSTER: Kind = Kind {
                 "racing-edits",
                 "evicted-node",
                 "evicted-old-node",
+                "evicted-old-admin",
             ],
         ),
         ("http", &["no", "yes"]),

@@ -67,6 +67,8 @@ pub(super) fn play(site: &mut Site<'_>, old: &Path, new: &Path) -> io::Result<()
             replace_late_node(site, node)?;
         } else if is_last && link == "evicted-old-node" {
             left_out::ban_client_of_evicted_node(site, node, nodes[0])?;
+        } else if is_last && link == "evicted-old-admin" {
+            left_out::add_token_at_evicted_node(site, node, nodes[0])?;
         } else {
             site.stop(&[node])?;
         }

@@ -98,3 +98,23 @@ pub(super) fn ban_client_of_evicted_node(site: &mut Site<'_>, old: usize, upgrad
     site.members.push(old);
     Ok(())
 }
+
+/// Evicts the last node of the older release while it runs, and adds an API token there. No other node may get it.
+pub(super) fn add_token_at_evicted_node(site: &mut Site<'_>, old: usize, upgraded: usize) -> io::Result<()> {
+    const TOKEN: &str = "of-evicted-node";
+    site.members.retain(|member| *member != old);
+    site.load.fault();
+    site.load.direct_to(&site.members);
+    site.load.break_connections();
+    let id = site.cluster.json(old, "/cluster")?["me"].as_str().unwrap_or_default().to_owned();
+    site.insist_at(upgraded, &["evict", &id, "--force"])?;
+    site.pass(NOTICED)?;
+    site.cluster.ask(old, "POST /api/v1/tokens", &serde_json::json!({"name": TOKEN, "role": "view"}).to_string())?;
+    site.pass(NOTICED)?;
+    if site.cluster.ask(upgraded, "GET /api/v1/tokens", "")?.1.contains(TOKEN) {
+        site.load.report(Breach::Access, "the cluster has a token that an evicted node has added".to_owned());
+    }
+    site.cluster.kill(old)?;
+    site.members.push(old);
+    Ok(())
+}
