@@ -285,10 +285,13 @@ fn topic(topic: &Term) -> Result<(String, bool), String> {
         let advice = "a placeholder in EMQX 4, but not in EMQX 5; write ${clientid} for %c and ${username} for %u";
         return Err(format!("the topic {text:?} contains %, which begins {advice}"));
     }
-    // EMQX replaces no placeholders after `eq`.
-    let filter =
-        if is_exact { text.to_owned() } else { text.replace("${clientid}", "%c").replace("${username}", "%u") };
-    if filter.contains("${") && !is_exact {
+    if is_exact && text.contains("${") {
+        return Err(format!(
+            "EMQX replaces no placeholder in {text:?} after `eq`, but Hermod would; remove this topic"
+        ));
+    }
+    let filter = text.replace("${clientid}", "%c").replace("${username}", "%u");
+    if filter.contains("${") {
         return Err(format!("the topic {text:?} has another placeholder than ${{clientid}} and ${{username}}"));
     }
     Ok((filter, is_exact))
@@ -365,6 +368,7 @@ mod tests {
             (r#"{deny, all, {publish, [{qos, 2}]}, ["a"]}."#, "`qos`"),
             (r#"{allow, all, {publish, [{retain, true}]}, ["a"]}."#, "`retain`"),
             (r#"{allow, all, all, ["${cert_common_name}/a"]}."#, "another placeholder"),
+            (r#"{allow, all, all, ["eq a/${clientid}"]}."#, "after `eq`"),
             (r#"{allow, all, all, ["a/%c"]}."#, "EMQX 4"),
             (r#"{deny, all, all, ["$share/g/a"]}."#, "without `$share/`"),
             (r#"{deny, {user, all}, all, ["a"]}."#, "every client in EMQX 4"),
