@@ -1,7 +1,7 @@
 //! Tests which recoveries from a lost majority provably lose nothing, and that lost voters can't undo a recovery when
 //! they return. `docs/recovery.md` cites these tests.
 
-use super::harness::{Cluster, soon, until, with_all_votes, with_learner, without_vote};
+use super::harness::{Cluster, command, soon, until, with_all_votes, with_learner, without_vote};
 use super::recovery::{alone, order, recover, send, sorted};
 use crate::{AckPolicy, ExecuteError};
 use base_kv_api::RangeClient;
@@ -108,6 +108,30 @@ async fn a_learner_with_the_same_log_does_not_keep_the_first_voter_from_a_safe_r
     alone(&cluster, nodes[1]).await;
     let survey = cluster.node(nodes[1]).survey("inbox", cluster.view(nodes[1]).range).await.unwrap();
     assert_eq!((survey.best, survey.complete), (Some(cluster.view(nodes[1]).replica), true));
+    cluster.shutdown().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_learner_with_an_uncommitted_entry_does_not_keep_the_first_voter_from_a_safe_recovery() {
+    let mut cluster = Cluster::of(3).await;
+    cluster.grow_among(&[0, 1]).await;
+    cluster.lead(&[0, 1], with_learner(2)).await;
+    let [first, second] = by_replica(&cluster)[..] else { panic!("there are two voters") };
+    let to = cluster.view(second).replica;
+    cluster
+        .lead(&[0, 1], |view| (view.replica != to).then_some(Command::TransferLeader { range: view.range, to }))
+        .await;
+    send(&cluster, second, 0..10).await;
+    cluster.assert_alike().await;
+    until("the survivor follows", || cluster.view(first).working_since.is_some()).await;
+    cluster.cut(second, first);
+    let unanswered = cluster.range(second).mutate(command(10));
+    until("only the learner has the entry", || cluster.view(2).last > cluster.view(first).last).await;
+    cluster.kill(second).await;
+    drop(unanswered);
+    alone(&cluster, 2).await;
+    recover_safely(&cluster, first).await.unwrap();
+    assert_eq!(cluster.journal(first), (0..10).collect::<Vec<_>>());
     cluster.shutdown().await;
 }
 

@@ -58,7 +58,7 @@ impl Host {
     pub async fn survey(&self, store: &str, range: RangeId) -> Result<Survey, ExecuteError> {
         let replica = self.inner.replica_of(store, range)?;
         let answers = self.inner.survey(&replica, None).await;
-        let best = best(&answers).map(|best| best.member.replica);
+        let best = best(&replica, &answers, None).map(|best| best.member.replica);
         let refusal = refuse(&replica, best.unwrap_or(replica.id), true, &answers, None).err();
         let complete = best.is_some_and(|best| is_complete(&replica, best, &answers, None));
         Ok(Survey {
@@ -154,16 +154,17 @@ impl Host {
 }
 
 /// Returns the answer of the member with the longest Raft log. Of several, the voter with the smallest replica ID is
-/// returned, because it can be the only one that [`is_complete`].
-fn best(answers: &[MemberAnswer]) -> Option<&MemberAnswer> {
-    answers
-        .iter()
-        .filter(|answer| answer.standing().is_some())
-        .max_by_key(|answer| (answer.last, answer.member.votes, Reverse(answer.member.replica)))
+/// returned, because it can be the only one that [`is_complete`]. If a voter is, a learner's further entries were never
+/// acknowledged, and don't count.
+fn best<'a>(replica: &Replica, answers: &'a [MemberAnswer], later: Option<RangeId>) -> Option<&'a MemberAnswer> {
+    let rank = |answer: &&MemberAnswer| (answer.last, answer.member.votes, Reverse(answer.member.replica));
+    let there = || answers.iter().filter(|answer| answer.standing().is_some());
+    let voter = there().filter(|answer| answer.member.votes).max_by_key(rank);
+    voter.filter(|it| is_complete(replica, it.member.replica, answers, later)).or_else(|| there().max_by_key(rank))
 }
 
 /// Returns whether a recovery with the data of `survivor` provably loses nothing: `survivor`, which has the longest
-/// Raft log of all members that answered, has every acknowledged entry, and nobody can have continued the range without
+/// Raft log of all voters that answered, has every acknowledged entry, and nobody can have continued the range without
 /// it. `docs/decisions/recovery.md` has the proof. `later` is the Raft group that this recovery creates, see [`free`].
 fn is_complete(replica: &Replica, survivor: ReplicaId, answers: &[MemberAnswer], later: Option<RangeId>) -> bool {
     let there = free(answers, later);
@@ -477,7 +478,7 @@ fn refuse(
         return Err(ExecuteError::MajorityThere);
     }
     let own = answers.iter().find(|answer| answer.member.replica == survivor).and_then(|answer| answer.last);
-    match best(answers) {
+    match best(replica, answers, later) {
         Some(best) if best.last > own => {
             Err(ExecuteError::LongerLog { replica: best.member.replica, node: best.member.node })
         }
