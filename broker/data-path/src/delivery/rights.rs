@@ -108,12 +108,10 @@ impl Node {
     /// only another node knows, and does not answer.
     pub(crate) async fn may_publish_will(&self, client: &ClientKey, will: &PendingWill) -> Result<bool, InboxError> {
         let PendingWill { message, owner, sender, .. } = will;
-        let of_listener =
-            if self.lacks_listener_of(message) { self.ask_listener(client, owner, message).await? } else { None };
+        let of_listener = if self.lacks_listener_of(message) { self.ask_listener(client, will).await? } else { None };
         let ban = self.bans.find(&client.tenant, "", &[&sender.username], sender.address, self.calendar.wall());
-        Ok(ban.is_none()
-            && !self.is_certificate_revoked(will)
-            && of_listener.unwrap_or_else(|| self.rules_allow_will(client, owner, message)))
+        let here = || !self.is_certificate_revoked(will) && self.rules_allow_will(client, owner, message);
+        Ok(ban.is_none() && of_listener.unwrap_or_else(here))
     }
 
     /// Returns whether a will records a listener that this node does not have.

@@ -1,5 +1,5 @@
-//! Asks a node that has the listener of a will whether its users and rules still allow that will. The leader of the
-//! client's session range publishes the will, and it may lack that listener.
+//! Asks a node that has the listener of a will whether its users, rules and CAs still allow that will. The leader of
+//! the client's session range publishes the will, and it may lack that listener.
 
 use super::OtherNodes;
 use crate::delivery::node::Node;
@@ -10,7 +10,8 @@ use bytes::{BufMut, Bytes, BytesMut};
 use bytestring::ByteString;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use inbox_api::InboxError;
+use inbox_api::{InboxError, PendingWill};
+use mqtt_transport::is_chain_revoked;
 use std::sync::{Arc, Weak};
 
 /// Answers of a node. It may also lack the listener, which it tells with an empty answer.
@@ -25,10 +26,12 @@ struct Question {
     client: ClientKey,
     owner: ByteString,
     will: Message,
+    certificates: Vec<Bytes>,
 }
 
 impl Question {
-    fn encode(access_changes: u64, client: &ClientKey, owner: &str, will: &Message) -> Bytes {
+    fn encode(access_changes: u64, client: &ClientKey, will: &PendingWill) -> Bytes {
+        let PendingWill { message: will, owner, sender, .. } = will;
         let mut out = BytesMut::new();
         put_varint(&mut out, access_changes);
         for text in [client.tenant.as_str(), client.client.as_str(), owner, will.topic.as_str()] {
@@ -36,6 +39,7 @@ impl Question {
         }
         out.put_slice(&[will.qos as u8, will.retain.into()]);
         put_varint(&mut out, will.expires_at.map_or(0, |rights| rights.0));
+        sender.certificates.iter().for_each(|certificate| put_prefixed(&mut out, certificate));
         out.freeze()
     }
 
@@ -54,7 +58,8 @@ impl Question {
             properties: Bytes::new(),
             publisher: None,
         };
-        Some(Self { access_changes, client, owner, will })
+        let certificates = std::iter::from_fn(|| r.prefixed().ok()).collect();
+        Some(Self { access_changes, client, owner, will, certificates })
     }
 }
 
@@ -64,10 +69,9 @@ impl Node {
     pub(crate) async fn ask_listener(
         &self,
         client: &ClientKey,
-        owner: &str,
-        will: &Message,
+        will: &PendingWill,
     ) -> Result<Option<bool>, InboxError> {
-        let question = Question::encode(self.access_changes(), client, owner, will);
+        let question = Question::encode(self.access_changes(), client, will);
         let (mesh, deadline) = (&self.other_nodes.mesh, self.confirmation.timeout());
         let ask = async |node: NodeId| {
             (node, mesh.call(node, Lane::Data, Service::WILL_RULES, question.clone(), deadline).await)
@@ -87,14 +91,16 @@ impl Node {
         undecided.map_or(Ok(None), |node| Err(InboxError::Unavailable { cause: cause(node) }))
     }
 
-    fn answer_about_will(&self, Question { access_changes, client, owner, will }: &Question) -> Option<u8> {
+    fn answer_about_will(&self, question: &Question) -> Option<u8> {
+        let Question { access_changes, client, owner, will, certificates } = question;
         if self.lacks_listener_of(will) {
             return None;
         }
         if !self.refresh_access_if_behind() || self.access_changes() < *access_changes {
             return Some(BEHIND);
         }
-        Some(if self.rules_allow_will(client, owner, will) { ALLOWED } else { DENIED })
+        let is_allowed = !is_chain_revoked(&self.tls, certificates) && self.rules_allow_will(client, owner, will);
+        Some(if is_allowed { ALLOWED } else { DENIED })
     }
 }
 
