@@ -131,6 +131,16 @@ fn a_certificate_with_the_name_of_a_user_gets_no_will_past_the_rules_of_that_use
     assert_eq!(["open", "denied"].map(allows), [true, false]);
 }
 
+#[test]
+fn the_own_rules_of_a_user_apply_to_its_will_after_the_last_node_with_its_listener_is_evicted() {
+    let mut node = Node::new(None);
+    node.files.config.providers.clear();
+    node.set("bob", "b", Some(json!({"pub": ["open"]})));
+    let (access, bob, listener) = (node.files.open(), principal(Some("bob"), "c"), ListenerTag::new("gateway", true));
+    let allows = |name| access.allows_will(&bob, WillRules::ClusterUser(0), listener, &will_to(name));
+    assert_eq!(["open", "denied"].map(allows), [true, false]);
+}
+
 #[tokio::test]
 async fn a_client_logs_in_again_if_an_earlier_file_gains_its_name() {
     let mut node = Node::new(None);

@@ -152,12 +152,12 @@ impl Access {
     /// Returns the rights of a user whose account only other nodes can check. Every node has the users of the cluster.
     /// A user of a file keeps its will while the nodes with that file are down.
     fn rights_elsewhere(&self, client: &Principal, rules: WillRules, listener: ListenerTag) -> Option<Rights> {
-        let is_elsewhere = self.lacks_listener(listener) && self.has_users_elsewhere();
+        let lacks_listener = self.lacks_listener(listener);
         if rules == WillRules::Listed {
-            return is_elsewhere.then_some(Rights::Node);
+            return (lacks_listener && self.has_users_elsewhere()).then_some(Rights::Node);
         }
         let has_no_users = self.of_listener(listener).is_some_and(|own| !own.names_clients());
-        self.cluster_users.rights(client).filter(|_| is_elsewhere || has_no_users)
+        self.cluster_users.rights(client).filter(|_| lacks_listener || has_no_users)
     }
 
     /// Like [`Self::allows_will`], for a will without [`WillRules`]. If it is from release 0.3.0, a JWT or a service
