@@ -204,6 +204,35 @@ fn no_command_says_that_a_standby_node_may_stop_while_the_active_region_needs_it
 }
 
 #[test]
+fn a_drain_does_not_wait_for_a_standby_node_to_take_a_vote() -> io::Result<()> {
+    let (net, scratch) = (Net::loopback(3), TempDir::new()?);
+    let cluster = with_limited_lag(&net, scratch.path())?;
+    let (code, why) = cluster.run(0, &["drain", "n1"])?;
+    assert!(code == Some(2) && why.contains("don't stop it"), "{why}");
+    Ok(())
+}
+
+#[test]
+fn no_command_says_that_the_last_standby_replica_of_a_range_may_stop() -> io::Result<()> {
+    let (net, scratch) = (Net::loopback(6), TempDir::new()?);
+    let setup = ClusterSetup { few_store_sessions: true, ..ClusterSetup::of(2)? };
+    let mut cluster = Cluster::prepare(&net, setup, scratch.path())?;
+    launch(&mut cluster, 0, "region=east")?;
+    launch(&mut cluster, 1, "region=west")?;
+    until_says(&cluster, 0, "region switch east", true, "region east: active")?;
+    (2..6).try_for_each(|node| launch(&mut cluster, node, "region=west"))?;
+    until_says(&cluster, 0, "region max-lag 1h", true, "")?;
+    let mut holders = Vec::new();
+    wait_until("two standby nodes have the sessions", LIMIT, || {
+        holders = (1..6).filter(|node| cluster.stores_sessions(*node)).collect();
+        Ok(holders.len() == 2)
+    })?;
+    until_says(&cluster, 0, &format!("can-stop n{}", holders[0]), true, "yes")?;
+    cluster.kill(holders[0])?;
+    until_says(&cluster, 0, &format!("can-stop n{}", holders[1]), false, "no replica of range 0 of store inbox")
+}
+
+#[test]
 fn the_status_names_the_limit_for_the_lag_after_the_standby_was_evicted() -> io::Result<()> {
     let (net, scratch) = (Net::loopback(3), TempDir::new()?);
     let mut cluster = with_limited_lag(&net, scratch.path())?;

@@ -160,12 +160,30 @@ impl Status {
         let own = regions.into_iter().flatten().find(|nodes| nodes.contains(&node))?;
         let stays = |id: &&NodeId| **id != node && all.nodes.get(id).is_some_and(|it| is_running(it) && !it.draining);
         let name = all.nodes.get(&node).filter(|node| is_running(node))?.region_name()?;
-        (own.iter().filter(stays).count() * 2 <= own.len()).then(|| {
-            format!(
+        if own.iter().filter(stays).count() * 2 <= own.len() {
+            return Some(format!(
                 "the active region refuses all clients once most nodes of {name} have been silent for {limit} s; start \
                  another node there, or run `hermod region max-lag off`"
-            )
-        })
+            ));
+        }
+        let (store, range) = self.last_copy_on(node, name)?;
+        Some(format!(
+            "the active region refuses all clients once {name} has had no replica of range {range} of store {store} for \
+             {limit} s; start its stopped nodes and undo their drains, or run `hermod region max-lag off`"
+        ))
+    }
+
+    /// Returns a range of which a region has no replica without `node` and the drained nodes, but has one with `node`.
+    fn last_copy_on(&self, node: NodeId, region: &str) -> Option<(&'static str, u64)> {
+        let missing = |stops: bool| {
+            let mut stores: Vec<_> = self.controls.iter().map(|control| control.landscape()).collect();
+            for store in &mut stores {
+                store.nodes.retain(|id, it| if *id == node { !stops } else { !it.draining });
+            }
+            self.active_region.agent.copy_in(region, &stores).err().unwrap_or_default()
+        };
+        let anyway = missing(false);
+        missing(true).into_iter().find(|range| !anyway.contains(range))
     }
 
     /// Returns why a promotion in progress may need `node`: for its replicas, or for the quorum that ends the leases.

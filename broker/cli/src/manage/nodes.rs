@@ -4,6 +4,7 @@ use super::{Access, Node, escape, output, read};
 use crate::CliError;
 use crate::node::find;
 use clap::Args;
+use management::Condition;
 use management::model::{Health, Member, NodeFigures, NodeList, Range};
 use management::words::{count, list};
 use serde_json::Value;
@@ -138,7 +139,8 @@ impl DrainArgs {
                 output::line(format_args!("node {name} has no clients and is no Raft leader, so it can be stopped"))?;
                 return Ok(true);
             }
-            let staying = health.nodes.iter().filter(|node| node.is_there() && !node.is_draining);
+            let may_vote = |node: &Member| node.takes_no_clients.as_deref() != Some(Condition::Standby.name());
+            let staying = health.nodes.iter().filter(|node| node.is_there() && !node.is_draining && may_vote(node));
             let (full, roomy): (Vec<&Member>, Vec<_>) = staying.partition(|node| node.is_disk_full);
             let has_nodes = health.ranges.iter().all(|range| can_form_quorum(roomy.len(), range));
             let has_takers = has_nodes && health.ranges.iter().all(|range| range.is_available);
