@@ -9,7 +9,7 @@ use std::hash::{Hash, Hasher};
 use std::path::{Path, PathBuf};
 use std::{env, fs, process};
 
-use crate::sources::{HOT, Source, UNUSED, is_in, units};
+use crate::sources::{HOT, NEVER_OPTIMIZED, Source, UNUSED, is_in, units};
 use crate::{Error, progress, runtime};
 
 /// Optimisation level of RocksDB's own Makefile. One level more takes a tenth longer to compile.
@@ -55,6 +55,7 @@ const ARCHIVE: &str = "librocksdb.a";
 /// The part of RocksDB that the compiler optimizes.
 #[derive(Clone, Copy, Debug, Hash, PartialEq, Eq)]
 pub(crate) enum Optimize {
+    /// All sources but those in [`NEVER_OPTIMIZED`].
     Everything,
     /// Only the sources in [`HOT`].
     HotPaths,
@@ -64,6 +65,18 @@ impl Optimize {
     /// Chooses by the `opt-level` that the Cargo profile sets for librocksdb-sys.
     pub(crate) fn at_level(level: &str) -> Self {
         if matches!(level, "0" | "1") { Self::HotPaths } else { Self::Everything }
+    }
+
+    /// Returns the sources that are treated differently from the rest.
+    fn exceptions(self) -> &'static [&'static str] {
+        match self {
+            Self::Everything => NEVER_OPTIMIZED,
+            Self::HotPaths => HOT,
+        }
+    }
+
+    pub(crate) fn applies_to(self, path: &str) -> bool {
+        is_in(self.exceptions(), path) == (self == Self::HotPaths)
     }
 }
 
@@ -121,7 +134,8 @@ pub(crate) fn key(build: &cc::Build, optimize: Optimize) -> Result<u32, Error> {
     let version = process::Command::new(compiler.path()).arg("--version").output();
     let version = version.map_err(|error| Error::Compiler(compiler.path().to_owned(), error))?;
     let mut hasher = DefaultHasher::new();
-    (compiler.path(), version.stdout, compiler.args(), UNIT_SIZES, UNUSED, HOT, optimize).hash(&mut hasher);
+    (compiler.path(), version.stdout, compiler.args(), UNIT_SIZES, UNUSED, optimize.exceptions(), optimize)
+        .hash(&mut hasher);
     Ok(hasher.finish() as u32)
 }
 
@@ -145,7 +159,7 @@ fn compile(mut build: cc::Build, optimize: Optimize, scratch: &Path) -> Result<(
         .split_whitespace()
         .filter(|path| !is_in(UNUSED, path))
         .map(|path| (path, fs::metadata(Path::new("rocksdb").join(path)).map_or(0, |file| file.len())))
-        .partition(|(path, _)| optimize == Optimize::Everything || is_in(HOT, path));
+        .partition(|(path, _)| optimize.applies_to(path));
 
     build.includes([".", "rocksdb", "rocksdb/include"]).includes(env::var_os("DEP_LZ4_INCLUDE"));
     build.cargo_metadata(false).out_dir(scratch);

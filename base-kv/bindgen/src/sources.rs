@@ -37,6 +37,10 @@ pub(crate) const UNUSED: &[&str] = &[
     "util/build_version",
 ];
 
+/// Path prefixes of the sources that don't link if they are optimized. GCC 16 guesses the target of a virtual call
+/// there, and inlines code that calls into an [`UNUSED`] file.
+pub(crate) const NEVER_OPTIMIZED: &[&str] = &["utilities/transactions/snapshot_checker."];
+
 /// Path prefixes of the sources that run for each key, block or write. The others open databases, parse options and
 /// schedule flushes and compactions, or implement features that Hermod leaves off.
 pub(crate) const HOT: &[&str] = &[
