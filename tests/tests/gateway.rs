@@ -24,9 +24,10 @@ struct Site<'a> {
 }
 
 impl<'a> Site<'a> {
-    /// Starts the cluster. `auth` are the settings of the listener.
-    fn start(net: &'a Net, directory: &Path, auth: &[&str]) -> io::Result<Self> {
-        let mut cluster = Cluster::start(net, ClusterSetup::of(3)?, directory, LIMIT)?;
+    /// Starts the cluster. `auth` are the settings of the listener, and `common` the arguments of all nodes.
+    fn start(net: &'a Net, directory: &Path, auth: &[&str], common: Vec<String>) -> io::Result<Self> {
+        let setup = ClusterSetup { arguments: common.clone(), ..ClusterSetup::of(3)? };
+        let mut cluster = Cluster::start(net, setup, directory, LIMIT)?;
         let leader = cluster.wait_leader("inbox", LIMIT)?;
         let gateway = (leader + 1) % 3;
         let cameras = SocketAddr::new(cluster.mqtt(gateway).ip(), free_port()?);
@@ -34,7 +35,7 @@ impl<'a> Site<'a> {
         let settings = address.into_iter().chain(auth.iter().map(|setting| format!("auth.{setting}")));
         let arguments = settings.map(|setting| format!("-DmqttServiceConfig.server.listeners.cameras.{setting}"));
         cluster.kill(gateway)?;
-        cluster.change_arguments(arguments.chain(["-Dauth.reloadIntervalSec=1".to_owned()]).collect());
+        cluster.change_arguments(arguments.chain(["-Dauth.reloadIntervalSec=1".to_owned()]).chain(common).collect());
         cluster.launch(gateway)?;
         cluster.wait_whole(LIMIT)?;
         let mut watcher = Client::connect(cluster.mqtt(leader), &Connect::persistent(Level::V5, "watcher"))?;
@@ -75,7 +76,7 @@ fn the_users_file_of_a_gateway_decides_about_wills_until_that_node_is_down() -> 
     let (net, scratch) = (Net::loopback(3), tempfile::tempdir()?);
     let file = scratch.path().join("cameras.txt");
     write_users(&file, &["ann", "bob"])?;
-    let mut site = Site::start(&net, scratch.path(), &[&format!("usersFile={}", file.display())])?;
+    let mut site = Site::start(&net, scratch.path(), &[&format!("usersFile={}", file.display())], Vec::new())?;
 
     drop(site.connect("removed", "bob", FOR_EVER)?);
     write_users(&file, &["ann"])?;
@@ -95,7 +96,7 @@ fn the_users_file_of_a_gateway_decides_about_wills_until_that_node_is_down() -> 
 #[test]
 fn the_own_rules_of_a_user_decide_about_its_wills_on_nodes_without_users() -> io::Result<()> {
     let (net, scratch) = (Net::loopback(3), tempfile::tempdir()?);
-    let mut site = Site::start(&net, scratch.path(), &["providers=[clusterUsers]"])?;
+    let mut site = Site::start(&net, scratch.path(), &["providers=[clusterUsers]"], Vec::new())?;
     let ann = serde_json::json!({"name": "ann", "password": PASSWORD}).to_string();
     assert_eq!(site.cluster.ask(site.gateway, "POST /api/v1/users", &ann)?.0, 200);
     drop(site.connect("denied", "ann", FOR_EVER)?);
@@ -108,5 +109,21 @@ fn the_own_rules_of_a_user_decide_about_its_wills_on_nodes_without_users() -> io
     let _camera = site.connect("orphan", "ann", 0)?;
     site.cluster.kill(site.gateway)?;
     assert_eq!(site.watcher.message()?.payload, "orphan");
+    Ok(())
+}
+
+#[test]
+fn the_rules_of_a_gateway_decide_about_the_wills_of_its_crash_if_it_restarts_at_once() -> io::Result<()> {
+    let (net, scratch) = (Net::loopback(3), tempfile::tempdir()?);
+    let file = |name: &str| scratch.path().join(name).display().to_string();
+    write_users(Path::new(&file("cameras.txt")), &["ann"])?;
+    fs::write(file("cameras.yml"), "rules: [{allow: publish, topics: 'state/#'}]")?;
+    fs::write(file("node.yml"), "rules: [{allow: subscribe, topics: 'state/#'}]")?;
+    let auth = [&format!("usersFile={}", file("cameras.txt")), &*format!("aclFile={}", file("cameras.yml"))];
+    let mut site = Site::start(&net, scratch.path(), &auth, vec![format!("-Dauth.aclFile={}", file("node.yml"))])?;
+    let _camera = site.connect("crashed", "ann", 0)?;
+    site.cluster.kill(site.gateway)?;
+    site.cluster.launch(site.gateway)?;
+    assert_eq!(site.watcher.message()?.payload, "crashed");
     Ok(())
 }

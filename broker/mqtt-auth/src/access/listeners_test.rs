@@ -37,6 +37,17 @@ async fn enter(access: &Access, listener: &str, info: &ConnectInfo) -> Result<Pr
     }
 }
 
+#[test]
+fn the_rules_of_a_listener_with_a_service_do_not_apply_to_the_will_of_a_password_user() {
+    let (node, mut lan) = (Files::new(&[("bob", "b")], Some(WRITES)), Files::new(&[], Some(READS)));
+    lan.config.providers = vec![ProviderSpec { name: "http".into(), options: json!({"url": "http://127.0.0.1:1"}) }];
+    let access = open(&node, &lan);
+    access.compare_with(&[], &[serde_json::from_str(r#"{"with_users": ["cameras"]}"#).unwrap()]);
+    let (ann, cameras) = (principal(Some("ann"), "c"), ListenerTag::new("cameras", true));
+    let allows = |name| access.allows_will(&ann, WillRules::Listed, cameras, &will_to(name));
+    assert_eq!(["plant/1", "office/1"].map(allows), [true, false]);
+}
+
 #[tokio::test]
 async fn a_client_has_the_users_and_rules_of_its_listener_only() {
     let (node, lan) = (Files::new(&[("ann", "a")], Some(READS)), Files::new(&[("ann", "b")], Some(WRITES)));

@@ -139,7 +139,8 @@ impl Access {
                     |access: &&Self| access.names_clients() && matches!(access.standing(client), Standing::Listed(_));
                 match self.candidates(listener, lists).as_slice() {
                     [] if let Some(rights) = self.rights_elsewhere(client, rules, listener) => {
-                        unlisted().any(|shared| allows(&shared.permissions(&rights, client, self.generation()), will))
+                        let shared = self.of_listener(listener).unwrap_or(self).shared_rules();
+                        shared.is_some_and(|it| allows(&it.permissions(&rights, client, self.generation()), will))
                     }
                     // If the user was removed, no JWT or service has authorized the will.
                     [] => self.by_name_at(client, listener).iter().any(|permissions| allows(permissions, will)),

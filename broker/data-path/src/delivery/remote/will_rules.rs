@@ -64,7 +64,7 @@ impl Question {
 }
 
 impl Node {
-    /// Returns whether a node with the listener of a will allows it, or `None` if no live node has that listener.
+    /// Returns whether any node with the listener of a will allows it, or `None` if no live node has that listener.
     /// Fails if a node that may have it can't tell now.
     pub(crate) async fn ask_listener(
         &self,
@@ -77,18 +77,20 @@ impl Node {
             (node, mesh.call(node, Lane::Data, Service::WILL_RULES, question.clone(), deadline).await)
         };
         let mut answers: FuturesUnordered<_> = self.other_nodes.peers().into_iter().map(ask).collect();
-        let mut undecided = None;
+        let (mut undecided, mut verdict) = (None, None);
         while let Some((node, answer)) = answers.next().await {
             match answer.as_deref() {
                 Ok([ALLOWED]) => return Ok(Some(true)),
-                Ok([DENIED]) => return Ok(Some(false)),
-                // A node of release 0.3.0 refuses the question.
-                Ok([]) | Err(CallError::Refused { .. }) => {}
+                // Another node may have a listener with the same name, and other users.
+                Ok([DENIED]) => verdict = Some(false),
+                Ok([]) => {}
+                // A node of release 0.3.0 refuses the question, and so does one that is still starting.
+                Err(CallError::Refused { .. }) if !self.inbox.is_upgraded() => {}
                 Ok(_) | Err(_) => undecided = Some(node),
             }
         }
         let cause = |node| format!("node {node} may have the listener of the will, and has not authorized it");
-        undecided.map_or(Ok(None), |node| Err(InboxError::Unavailable { cause: cause(node) }))
+        undecided.map_or(Ok(verdict), |node| Err(InboxError::Unavailable { cause: cause(node) }))
     }
 
     fn answer_about_will(&self, question: &Question) -> Option<u8> {
