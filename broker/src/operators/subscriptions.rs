@@ -91,7 +91,10 @@ async fn of_sleeper(
     let is_denied = |rights: &Permissions| {
         options.is_some_and(|options| rights.may_subscribe(&filter, options.qos) == Subscribing::Denied)
     };
-    if node.principals(&id, &owner).iter().all(|client| node.access.of_stored(client).iter().all(is_denied)) {
+    // If the client may use another node's listener, only its next CONNECT can tell.
+    if !node.access.rules_differ()
+        && node.principals(&id, &owner).iter().all(|client| node.access.of_stored(client).iter().all(is_denied))
+    {
         let denied = "an access rule does not let this client subscribe to the filter".to_owned();
         return Err(NotChanged::Denied { denied });
     }
