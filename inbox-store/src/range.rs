@@ -406,10 +406,15 @@ impl SessionRange {
         self.in_steps(|from| command::resume(current, secs, from, RESUMED_AT_ONCE)).await
     }
 
-    pub(crate) async fn end_restore(&self, will_secs: u32) -> Result<(), InboxError> {
+    pub(crate) async fn defer_wills(&self, secs: u32) -> Result<(), InboxError> {
         if self.range.may_write(command::RESTORE_END_FORMAT) {
-            self.in_steps(|from| command::defer_wills(will_secs, from, RESUMED_AT_ONCE)).await?;
+            self.in_steps(|from| command::defer_wills(secs, from, RESUMED_AT_ONCE)).await?;
         }
+        Ok(())
+    }
+
+    pub(crate) async fn end_restore(&self, will_secs: u32) -> Result<(), InboxError> {
+        self.defer_wills(will_secs).await?;
         self.resume_expiry(None).await
     }
 

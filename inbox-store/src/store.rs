@@ -541,6 +541,16 @@ impl InboxStore {
         sum(join_all(self.ranges().all().iter().map(|range| range.resume(current, inbox_api::DEFERRED_SECS))).await)
     }
 
+    /// Defers the waiting wills in the ranges that this node leads until at least `secs` from now. Does nothing before
+    /// log format 5.
+    ///
+    /// # Errors
+    /// When a Raft group refuses the change or does not answer.
+    pub async fn defer_wills(&self, secs: u32) -> Result<(), InboxError> {
+        let led = self.ranges().all().iter().filter(|range| range.leads());
+        join_all(led.map(|range| range.defer_wills(secs))).await.into_iter().collect()
+    }
+
     /// Gives clients time to return after a full restore. Each session that it has paused gets the time that it had
     /// left. Waiting wills are deferred until at least `will_secs` from now, and clients that connect
     /// in this time cancel them. Does nothing before log format 5.

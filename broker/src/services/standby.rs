@@ -22,6 +22,8 @@ use tracing::{info, warn};
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// Time between two checks of the lease, while the node needs one.
 const CHECK_EVERY: Duration = Duration::from_millis(100);
+/// Time between two deferrals of the wills while the node has no lease.
+const DEFER_EVERY: Duration = Duration::from_secs(120);
 
 /// Sets the conditions of this node that follow from the regions.
 pub(crate) fn apply(node: &Node, status: &Status) {
@@ -84,7 +86,9 @@ pub(super) async fn run(node: Arc<Node>, membership: Arc<Membership>, tables: Ar
         }
     };
     let released = async { tokio::join!(released::renew(&node, status, &*membership.rpc), released::migrate(site)) };
-    let all = async { tokio::join!(agent.run(&site), follow, empty, enforce_lease(&node, status), released) };
+    let all = async {
+        tokio::join!(agent.run(&site), follow, empty, enforce_lease(&node, status), defer_wills(&node), released)
+    };
     stop.run_until_cancelled(Box::pin(all)).await;
 }
 
@@ -102,6 +106,18 @@ async fn enforce_lease(node: &Node, status: &Status) {
         }
         if has_ended {
             disconnect(node, &node.directory.sessions(), MOVE_SECS);
+        }
+    }
+}
+
+/// Keeps deferring the wills while the node has no lease, because their clients can't return before it has one.
+async fn defer_wills(node: &Node) {
+    loop {
+        sleep(DEFER_EVERY).await;
+        if node.conditions.has(Condition::NoLease)
+            && let Err(error) = node.inbox.defer_wills(MOVE_SECS).await
+        {
+            warn!(%error, "can't defer the wills of the clients that wait for the standby region: {error}");
         }
     }
 }
