@@ -212,8 +212,8 @@ fn names(name: &Term) -> Result<Vec<String>, String> {
         })?,
         _ => return Err("a name must be a text, or {re, \"expression\"}".to_owned()),
     };
-    let pattern = |(name, is_prefix): (String, bool)| match name.contains(['*', '%']) {
-        true => Err(format!("the name {name:?} contains * or %, which are placeholders in Hermod")),
+    let pattern = |(name, is_prefix): (String, bool)| match name.contains(['*', '%']) || name.contains("${") {
+        true => Err(format!("the name {name:?} contains *, % or ${{, which are placeholders in Hermod")),
         false => Ok(if is_prefix { name + "*" } else { name }),
     };
     names.into_iter().map(pattern).collect()
@@ -363,6 +363,7 @@ mod tests {
             (r#"{deny, {username, {re, "^a|b$"}}, all, ["a"]}."#, "regular expression"),
             (r#"{deny, {username, {re, "^a\\.*"}}, all, ["a"]}."#, "regular expression"),
             (r#"{allow, {username, "a*"}, all, ["a"]}."#, "placeholders in Hermod"),
+            (r#"{allow, {clientid, "${username}"}, all, ["a"]}."#, "placeholders in Hermod"),
             (r#"{allow, {'and', [{user, "a"}, {user, "b"}]}, all, ["a"]}."#, "'and'"),
             (r#"{allow, {client_attr, "a", "b"}, all, ["a"]}."#, "`client_attr`"),
             (r#"{deny, all, {publish, [{qos, 2}]}, ["a"]}."#, "`qos`"),
