@@ -38,9 +38,9 @@ async fn enter(access: &Access, listener: &str, info: &ConnectInfo) -> Result<Pr
 }
 
 #[test]
-fn the_rules_of_a_listener_with_a_service_do_not_apply_to_the_will_of_a_password_user() {
+fn the_rules_of_a_listener_for_certificates_do_not_apply_to_the_will_of_a_password_user() {
     let (node, mut lan) = (Files::new(&[("bob", "b")], Some(WRITES)), Files::new(&[], Some(READS)));
-    lan.config.providers = vec![ProviderSpec { name: "http".into(), options: json!({"url": "http://127.0.0.1:1"}) }];
+    lan.config.providers = vec![ProviderSpec { name: "certificate".into(), options: json!({}) }];
     let access = open(&node, &lan);
     access.compare_with(&[], &[serde_json::from_str(r#"{"with_users": ["cameras"]}"#).unwrap()]);
     let (ann, cameras) = (principal(Some("ann"), "c"), ListenerTag::new("cameras", true));
