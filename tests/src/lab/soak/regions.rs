@@ -43,7 +43,9 @@ pub(super) fn switch(site: &mut Site<'_>) -> io::Result<()> {
         site.without_fault(|site| switch_during_split(site, &old))?;
     }
     if site.step.is("during", "outage") {
-        site.without_fault(|site| outlast_outage(site, &old))?;
+        for is_standby_ahead in [true, false] {
+            site.without_fault(|site| outlast_outage(site, &old, is_standby_ahead))?;
+        }
     }
     site.load.fault();
     site.carry_out_as("switch", &["region", "switch", site.region], &[])?;
@@ -66,16 +68,21 @@ fn switch_during_split(site: &mut Site<'_>, old: &[usize]) -> io::Result<()> {
 }
 
 /// Cuts the standby off and stops the active region, whose most outdated node then returns first. Nobody promotes the
-/// standby, so nothing may be lost.
-fn outlast_outage(site: &mut Site<'_>, old: &[usize]) -> io::Result<()> {
+/// standby, so nothing may be lost. `is_standby_ahead` decides which of the two has the longer log.
+fn outlast_outage(site: &mut Site<'_>, old: &[usize], is_standby_ahead: bool) -> io::Result<()> {
     const PAUSE: Duration = Duration::from_secs(4);
     let standby: Vec<_> = site.members.iter().copied().filter(|node| !old.contains(node)).collect();
     let (first, others) = old.split_at(1);
-    site.kill(first)?;
-    site.pass(PAUSE)?;
-    site.note("  the link between the regions is cut");
-    site.cluster.net().cut(old, &standby);
-    site.pass(PAUSE)?;
+    for is_cut in [!is_standby_ahead, is_standby_ahead] {
+        if is_cut {
+            site.note("  the link between the regions is cut");
+            site.load.fault();
+            site.cluster.net().cut(old, &standby);
+        } else {
+            site.kill(first)?;
+        }
+        site.pass(PAUSE)?;
+    }
     site.kill(others)?;
     site.until_dead(old.len())?;
     site.pass(RECOVERY_TIMEOUT)?;
