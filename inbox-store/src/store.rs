@@ -1,6 +1,7 @@
 //! Service of persistent sessions on a node. The sessions are in one range, or spread over several ones.
 
 mod forget;
+mod holds;
 pub(crate) mod insert;
 mod order;
 pub(crate) mod ranges;
@@ -81,7 +82,7 @@ impl Spread {
             ranges: ranges.clone(),
             publishers: Arc::default(),
             givers: Arc::default(),
-            held_until: Arc::default(),
+            holds: Arc::default(),
             runtime: Handle::current(),
         };
         Self { ranges, spreader: Arc::new(spreader), forgetting }
@@ -858,14 +859,6 @@ impl InboxStore {
             return Ok(Vec::new());
         }
         join_all(self.ranges().all().iter().map(|range| range.given_at())).await.into_iter().collect()
-    }
-
-    /// Keeps this node from changing [`Self::handovers`] for a while. Messages still reach their new queues, but stay
-    /// in the old ones too.
-    pub fn hold_handovers(&self, time: Duration) {
-        if let Some(spread) = self.spread_now() {
-            *spread.spreader.held_until.lock() = Some(tokio::time::Instant::now() + time);
-        }
     }
 
     /// Waits until this node knows everything about the sessions that was committed before the call.

@@ -73,6 +73,8 @@ impl Service {
     pub const MEMBERS: Self = Self(17);
     /// `broker`: whether the users and rules of a listener on the called node allow a will.
     pub const WILL_RULES: Self = Self(18);
+    /// `region-agent`: session ranges in which the called node has all committed writes.
+    pub const CATCH_UP: Self = Self(19);
 }
 
 /// Reason why a call to another node has no reply.

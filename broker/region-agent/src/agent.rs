@@ -2,6 +2,7 @@
 
 use crate::commands::{CommandError, Waiting};
 use crate::exchange::{Call, RECORD};
+use crate::handovers::Handovers;
 use crate::lag::Lags;
 use crate::{LAYOUT, SESSIONS};
 use base_cluster::Cluster;
@@ -70,6 +71,7 @@ pub struct Agent {
     pub(crate) hurry: Notify,
     pub(crate) calls: (mpsc::Sender<Call>, Mutex<Option<mpsc::Receiver<Call>>>),
     pub(crate) lags: Lags,
+    pub(crate) handovers: Handovers,
     pub(crate) waiting: Mutex<Waiting>,
     /// Why the last effect of a promotion failed on this node.
     pub(crate) trouble: Mutex<Option<String>>,
@@ -95,10 +97,12 @@ impl Agent {
             hurry: Notify::new(),
             calls: (calls, Mutex::new(Some(waiting_calls))),
             lags: Lags::default(),
+            handovers: Handovers::default(),
             waiting: Mutex::default(),
             trouble: Mutex::default(),
         });
         agent.serve();
+        agent.guard_handovers();
         Ok(agent)
     }
 
@@ -111,6 +115,8 @@ impl Agent {
             self.run_effects(site),
             self.measure_lag(site),
             self.share_lag(site),
+            self.confirm_handovers(site),
+            self.answer_handovers(),
         );
     }
 

@@ -180,8 +180,11 @@ impl Agent {
             let standbys =
                 nodes.filter(|it| it.region == RegionState::Standby && !matches!(it.liveness, Liveness::Removed(_)));
             let standbys: BTreeSet<&str> = standbys.filter_map(NodeView::region_name).collect();
-            let has_seals = |region| self.copy_in(region, &stores).is_ok_and(|copy| copy.division != Division::Single);
-            self.parts.inbox.keep_single_range(!standbys.into_iter().all(has_seals));
+            let copies: Vec<_> = standbys.into_iter().map(|it| (it, self.copy_in(it, &stores).ok())).collect();
+            let has_seals = |copy: &Option<RegionCopy>| copy.is_some_and(|copy| copy.division != Division::Single);
+            self.parts.inbox.keep_single_range(!copies.iter().all(|(_, copy)| has_seals(copy)));
+            let lag = |copy: Option<RegionCopy>| copy?.lag_millis.map(Duration::from_millis);
+            self.handovers.note_lags(copies.into_iter().map(|(region, copy)| (region, lag(copy))));
         }
     }
 

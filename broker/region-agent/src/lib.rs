@@ -7,11 +7,13 @@
 //! | `effects.rs` | Promotes ranges, opens the sessions, archives frozen replicas and commits plans |
 //! | `commands.rs` | Commands of operators |
 //! | `lag.rs` | Measures how far each region is behind |
+//! | `handovers.rs` | Makes messages that move between session ranges wait for the standby regions |
 
 mod agent;
 mod commands;
 mod effects;
 mod exchange;
+mod handovers;
 mod lag;
 
 pub use agent::{Agent, Parts, Site};
@@ -19,9 +21,12 @@ pub use commands::{CommandError, Waiting};
 pub use lag::RegionCopy;
 
 use base_region::Layout;
+use std::time::Duration;
 
 /// Time in which a client can connect to another region without causing its will. DNS records have to change first.
 pub const MOVE_SECS: u32 = 600;
+/// Lag above which a standby region counts as a problem, and handovers between session ranges stop waiting for it.
+pub const LAG_MAX: Duration = Duration::from_secs(30);
 
 /// Store whose range commits the plan, and whose lineage identifies the cluster.
 const ROUTES: &str = "dist";

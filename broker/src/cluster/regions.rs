@@ -11,7 +11,7 @@ use base_types::NodeId;
 use management::Condition;
 use management::model::{Alarm, LastPromotion, Region, Regions};
 use management::words::{list, shell};
-use region_agent::Agent;
+use region_agent::{Agent, LAG_MAX};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -19,8 +19,6 @@ use std::time::Duration;
 
 /// Format of the Raft log from which on nodes have a region record.
 const TERMS_FORMAT: u32 = 5;
-/// Lag that is a problem.
-const LAG_MAX: Duration = Duration::from_secs(30);
 
 /// The active region.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -5,6 +5,7 @@
 //! with the same number, and only the ranges that do not have it yet queue it. For a will and for a message that a
 //! session gives away, the last command goes to the range where the message was stored, and deletes it there.
 
+use super::holds::Holds;
 use super::order::{OnItsWay, Publishers, Turn};
 use super::ranges::Ranges;
 use crate::command::Source;
@@ -17,10 +18,8 @@ use inbox_api::{
     ChosenMembers, Commit, DropCause, Giver, InboxError, InboxFuture, InboxReceiver, Insert, InsertOutcome, Origin,
     SessionVersion,
 };
-use parking_lot::Mutex;
 use std::sync::Arc;
 use tokio::runtime::Handle;
-use tokio::time::Instant;
 
 pub(crate) type Outcomes = Vec<InsertOutcome>;
 
@@ -30,8 +29,7 @@ pub(crate) struct Spreader {
     pub(super) publishers: Arc<Publishers>,
     /// Order of the messages that sessions give away, by the clients of these sessions.
     pub(super) givers: Arc<Publishers>,
-    /// Time until which messages that have reached another range stay in their old queue too.
-    pub(super) held_until: Arc<Mutex<Option<Instant>>>,
+    pub(super) holds: Arc<Holds>,
     /// Runtime for the messages that can't be sent to their ranges at once.
     pub(super) runtime: Handle,
 }
@@ -154,10 +152,10 @@ impl Spreader {
         let (ranges, home) = (self.ranges.clone(), self.ranges.index_of(&inbox.client));
         let Some((waiting, Some(mut turn))) = self.givers.add(inbox, true) else { return too_many() };
         let assigned = ranges.all()[home].assign(giver, seq, insert.receivers.first(), 0);
-        let held_until = Arc::clone(&self.held_until);
+        let holds = Arc::clone(&self.holds);
         let task = base_task::critical("queueing").spawn_on(&self.runtime, async move {
             turn.begin().await?;
-            let sent = send_assigned(&ranges, home, (giver, seq), assigned.await?, insert, held_until);
+            let sent = send_assigned(&ranges, home, (giver, seq), assigned.await?, insert, holds);
             turn.end();
             drop(waiting);
             sent.await
@@ -184,7 +182,7 @@ fn send_assigned(
     (giver, seq): (Giver, u64),
     assigned: Assigned,
     insert: Insert,
-    held_until: Arc<Mutex<Option<Instant>>>,
+    holds: Arc<Holds>,
 ) -> InboxFuture<Outcomes> {
     let own = Arc::clone(&ranges.all()[home]);
     let (Assignment { receiver, number }, settled) = match assigned {
@@ -209,10 +207,7 @@ fn send_assigned(
             return Ok(outcomes);
         }
         if range != home {
-            let until = *held_until.lock();
-            if let Some(until) = until.filter(|until| Instant::now() < *until) {
-                tokio::time::sleep_until(until).await;
-            }
+            holds.wait().await;
             own.insert(Insert { receivers: Vec::new(), ..insert }).await?;
         }
         Ok(if is_wanted { outcomes } else { vec![InsertOutcome::Repeated] })

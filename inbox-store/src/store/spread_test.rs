@@ -725,6 +725,22 @@ async fn a_held_handover_reaches_the_new_queue_but_leaves_the_old_one_later() {
     assert_eq!(cluster.queues(&sessions).await.concat().len(), 1);
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_message_stays_in_its_old_queue_until_the_standby_regions_have_the_new_one() {
+    let cluster = Cluster::new();
+    let (store, sessions) = (&cluster.stores[1], cluster.sessions(&[1, 5], None).await);
+    store.insert(insert(b"left", receivers(&sessions[..1]))).await.unwrap();
+    let caught_up = Arc::new(tokio::sync::Notify::new());
+    let standbys = Arc::clone(&caught_up);
+    store.await_standbys_with(move || Box::pin(Arc::clone(&standbys).notified_owned()));
+    let mut handover = store.insert(given(&sessions[0], 1, &sessions[1]));
+    assert!(tokio::time::timeout(Duration::from_secs(1), &mut handover).await.is_err());
+    assert_eq!(cluster.queues(&sessions).await.iter().map(Vec::len).collect::<Vec<_>>(), [1, 1]);
+    caught_up.notify_one();
+    handover.await.unwrap();
+    assert_eq!(cluster.queues(&sessions).await.iter().map(Vec::len).collect::<Vec<_>>(), [0, 1]);
+}
+
 #[tokio::test]
 async fn a_connection_gives_messages_away_in_any_order_and_leaves_no_growing_record() {
     let cluster = Cluster::new();
