@@ -359,7 +359,7 @@ pub(super) static KINDS: &[Kind] = &[
         &[
             ("loss", &["killed", "cut", "cut-in-switch"]),
             ("old", &["returns", "gone"]),
-            ("during", &["nothing", "split"]),
+            ("during", &["nothing", "split", "handover"]),
             MAX_LAG,
             HOW,
         ],

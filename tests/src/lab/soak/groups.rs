@@ -40,7 +40,7 @@ const TAKES_EFFECT: Duration = Duration::from_millis(50);
 
 /// Shared subscription in a tenant of its own.
 #[derive(Clone)]
-struct Group {
+pub(super) struct Group {
     tenant: String,
     /// Whether each job may arrive only once.
     is_exact: bool,
@@ -321,10 +321,7 @@ pub(super) fn end_sessions(site: &mut Site<'_>) -> io::Result<()> {
         // The broker stores what it has sent only after it has closed the connection.
         site.until_healthy().map(|()| group)
     })?;
-    group.collect(site, &[WORKER], |group, mqtt| {
-        let end = |number: usize| login(mqtt, &group.tenant, Connect::clean(Level::V5, &format!("leaver-{number}")));
-        (0..LEAVERS).map(end).collect()
-    })
+    collect_left(site, group)
 }
 
 /// Publishes jobs for the only member, and ends its session before the publishers retry. The worker, which has joined
@@ -384,6 +381,48 @@ pub(super) fn end_after_crash(site: &mut Site<'_>) -> io::Result<()> {
     })?;
     group.collect(site, &[WORKER], |group, mqtt| {
         Ok(vec![login(mqtt, &group.tenant, Connect::clean(Level::V5, LEAVER))?])
+    })
+}
+
+/// Ends the session of a member whose jobs the standby has. The worker's range gets them, but its leader, one of the
+/// `active` nodes, is cut off from the standby. Returns `None` if it leads the ranges of all other members too.
+pub(super) fn pass_on_unreplicated(site: &mut Site<'_>, active: &[usize]) -> io::Result<Option<Group>> {
+    let leader = |site: &Site<'_>, client: &str| {
+        let prefix = format!("{}@", Division::Spread.range_of(client));
+        let leads = |node: &usize| {
+            site.cluster.ranges(*node).is_ok_and(|all| all.iter().any(|it| it.led && it.id.starts_with(&prefix)))
+        };
+        active.iter().copied().find(leads)
+    };
+    let Some(target) = leader(site, WORKER) else { return Ok(None) };
+    let mut names = (0..LEAVERS).map(|number| format!("leaver-{number}"));
+    let Some(id) = names.find(|id| leader(site, id).is_some_and(|node| node != target)) else { return Ok(None) };
+    let group = Group { tenant: site.fresh_name(), is_exact: false, tally: Arc::default() };
+    add_user(site, &group.tenant)?;
+    let member = id.clone();
+    group.retry(site, move |group, mqtt, _| {
+        let mut member = login(mqtt, &group.tenant, Connect::persistent(Level::V5, &member))?;
+        join(&mut member, 1)?;
+        member.disconnect()
+    })?;
+    site.pass(TAKES_EFFECT)?;
+    group.queue(site, 20)?;
+    group.add_member(site, 1, Group::connect_worker)?;
+    site.pass(Duration::from_secs(3))?;
+    site.load.fault();
+    site.load.begin_rollback();
+    let standby: Vec<_> = site.members.iter().copied().filter(|node| !active.contains(node)).collect();
+    site.cluster.net().cut(&[target], &standby);
+    group.retry(site, move |group, mqtt, _| login(mqtt, &group.tenant, Connect::clean(Level::V5, &id)).map(drop))?;
+    site.pass(Duration::from_millis(800))?;
+    Ok(Some(group))
+}
+
+/// Ends the sessions of all members that leave, and requires that the worker gets every job.
+pub(super) fn collect_left(site: &mut Site<'_>, group: Group) -> io::Result<()> {
+    group.collect(site, &[WORKER], |group, mqtt| {
+        let end = |number: usize| login(mqtt, &group.tenant, Connect::clean(Level::V5, &format!("leaver-{number}")));
+        (0..LEAVERS).map(end).collect()
     })
 }
 

@@ -2,6 +2,7 @@
 
 use super::access;
 use super::disasters::end_rollback;
+use super::groups::{self, Group};
 use super::site::{Site, TIMEOUT};
 use super::tenants::ask;
 use crate::lab::checker::Loss;
@@ -27,8 +28,7 @@ fn add_standby(site: &mut Site<'_>) -> io::Result<Option<Vec<usize>>> {
     site.add(NODES)?;
     site.until(TIMEOUT, |site| {
         let (_, output) = site.run(&["region"])?;
-        let has_caught_up = output.contains(&format!("standby, {NODES} nodes, 0."));
-        Ok((!has_caught_up).then(|| format!("the standby region does not catch up: {output}")))
+        Ok((!has_caught_up(&output)).then(|| format!("the standby region does not catch up: {output}")))
     })?;
     if !site.step.is("max-lag", "off") {
         site.insist(&["region", "max-lag", site.step.get("max-lag")])?;
@@ -101,6 +101,7 @@ pub(super) fn promote(site: &mut Site<'_>) -> io::Result<()> {
             begin_split(site)?;
         }
         site.pass(Duration::from_secs(3))?;
+        let group = if site.step.is("during", "handover") { begin_handover(site, &old)? } else { None };
         lose(site, &old)?;
         let loss = take_over(site, &old)?;
         access::roll_back(site, &loss.sessions)?;
@@ -121,6 +122,7 @@ pub(super) fn promote(site: &mut Site<'_>) -> io::Result<()> {
             site.take_back(&old)?;
         }
         site.until_healthy()?;
+        group.into_iter().try_for_each(|group| groups::collect_left(site, group))?;
         site.require(Breach::Lost, Duration::from_secs(2), |site| {
             let page = ask(site, format!("GET /api/v1/retained?filter={marker}"), Value::Null)?;
             Ok(page["messages"][0]
@@ -137,6 +139,22 @@ fn begin_split(site: &mut Site<'_>) -> io::Result<()> {
     site.until(TIMEOUT, |site| Ok((!site.cluster.is_spread()).then(|| "the split does not begin".to_owned())))?;
     let delay = Duration::from_millis(site.random.below(8_000));
     site.pass(delay)
+}
+
+/// Has the sessions split, and lets jobs move between two ranges of which only one reaches the standby.
+fn begin_handover(site: &mut Site<'_>, old: &[usize]) -> io::Result<Option<Group>> {
+    begin_split(site)?;
+    site.until(TIMEOUT, |site| {
+        let (_, status) = site.run(&["status"])?;
+        let is_spread = status.contains("8 of 8 ranges serve") && !status.contains("spreading");
+        Ok((!is_spread || !has_caught_up(&status)).then(|| format!("the standby lacks the new ranges: {status}")))
+    })?;
+    site.until_healthy()?;
+    groups::pass_on_unreplicated(site, old)
+}
+
+fn has_caught_up(output: &str) -> bool {
+    output.contains(&format!("standby, {NODES} nodes, 0."))
 }
 
 fn lose(site: &mut Site<'_>, old: &[usize]) -> io::Result<()> {
