@@ -28,6 +28,8 @@ pub struct YamlError {
 pub struct Node {
     /// Line where the value begins, counted from 1.
     pub line: usize,
+    /// Whether the value is a text whose lines YAML has joined with spaces.
+    pub is_folded: bool,
     /// Content of the value: null, scalar, list or mapping.
     pub data: Data,
 }
@@ -68,12 +70,12 @@ impl Node {
 /// Fails with the first mistake in the text.
 pub fn parse(text: &str) -> Result<Node, YamlError> {
     let text = with_plain_spaces(text);
-    let mut builder = Builder::default();
+    let mut builder = Builder { lines: text.split('\n').collect(), ..Builder::default() };
     for event in Parser::new(StrInput::new(&text)) {
         let (event, span) = event.map_err(scan_error)?;
         builder.take(event, span)?;
     }
-    Ok(builder.document.unwrap_or(Node { line: 1, data: Data::Null }))
+    Ok(builder.document.unwrap_or(Node { line: 1, is_folded: false, data: Data::Null }))
 }
 
 /// Replaces no-break spaces by plain ones where YAML needs a space: at the start of a line, after the colon of a key,
@@ -113,7 +115,8 @@ struct Open {
 }
 
 #[derive(Default)]
-struct Builder {
+struct Builder<'a> {
+    lines: Vec<&'a str>,
     document: Option<Node>,
     documents: usize,
     open: Vec<Open>,
@@ -126,7 +129,7 @@ struct Builder {
 /// Merge key of YAML, which includes the entries of another mapping.
 const MERGE: &str = "<<";
 
-impl Builder {
+impl Builder<'_> {
     fn take(&mut self, event: Event<'_>, span: Span) -> Result<(), YamlError> {
         let line = span.start.line().max(1);
         let error = |problem: &str| YamlError { line, problem: problem.to_owned() };
@@ -153,7 +156,7 @@ impl Builder {
             Event::Scalar(text, style, anchor, tag) => {
                 let tag = known_tag(tag.as_deref()).ok_or_else(|| error(TAGS))?;
                 let data = scalar(&text, style, tag);
-                let node = Node { line, data };
+                let node = Node { line, is_folded: is_folded(style, span, &self.lines), data };
                 self.name(anchor, &node)?;
                 self.count += 1;
                 self.add(node)
@@ -163,7 +166,7 @@ impl Builder {
             Event::SequenceEnd | Event::MappingEnd => {
                 let Some(Open { line, anchor, nodes, is_map }) = self.open.pop() else { return Ok(()) };
                 let data = if is_map { Data::Map(mapping(nodes)?) } else { Data::List(nodes) };
-                let node = Node { line, data };
+                let node = Node { line, is_folded: false, data };
                 self.name(anchor, &node)?;
                 self.add(node)
             }
@@ -219,6 +222,16 @@ fn known_tag(tag: Option<&Tag>) -> Option<bool> {
         },
         Some(tag) => (tag.handle.is_empty() && tag.suffix == "!").then_some(true),
     }
+}
+
+fn is_folded(style: ScalarStyle, Span { start, end, .. }: Span, lines: &[&str]) -> bool {
+    if style != ScalarStyle::Folded {
+        return style != ScalarStyle::Literal && end.line() > start.line();
+    }
+    // The span of a block includes its header, and the blank lines and the indentation after it.
+    let Some((last, block)) = lines.get(start.line()..end.line()).and_then(<[_]>::split_last) else { return false };
+    let has_last = last.chars().take(end.col()).any(|c| !c.is_whitespace());
+    block.iter().filter(|line| !line.trim().is_empty()).count() + usize::from(has_last) > 1
 }
 
 fn scalar(text: &str, style: ScalarStyle, is_text: bool) -> Data {
@@ -404,6 +417,20 @@ mod tests {
             let text = format!("a: '{}'", name.replace('\'', "''"));
             let node = parse(&text).unwrap();
             prop_assert_eq!(node.get("a").unwrap().text(), Some(name.as_str()));
+        }
+    }
+
+    #[test]
+    fn a_text_is_folded_if_yaml_has_joined_its_lines() {
+        let is_folded = |value: &str| {
+            ["", "\n", "\n\n\n", "\n\nnext: 1\n"]
+                .map(|rest| parse(&format!("key: {value}{rest}")).unwrap().get("key").unwrap().is_folded)
+        };
+        for value in [">-\n  a\n  b", ">\r\n  a\r\n  b", "a\n  b", "\n  a\n  b", "'a\n  b'"] {
+            assert_eq!(is_folded(value), [true; 4], "{value:?}");
+        }
+        for value in [">-\n  a b", ">-\n\n  a b", "|\n  a\n  b", "a b", "\n  a b", "'a b'"] {
+            assert_eq!(is_folded(value), [false; 4], "{value:?}");
         }
     }
 }

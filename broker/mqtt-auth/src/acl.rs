@@ -50,7 +50,8 @@ impl RuleList {
         match document.get("rules").map(|rules| &rules.data) {
             Some(Data::List(items)) if !items.is_empty() => {
                 for (index, item) in items.iter().enumerate() {
-                    let mut reader = Reader { number: index + 1, line: item.line, problems: &mut problems };
+                    let mut reader =
+                        Reader { number: index + 1, line: item.line, denies: false, problems: &mut problems };
                     rules.extend(reader.rule(item));
                 }
             }
@@ -73,6 +74,8 @@ struct Reader<'a> {
     number: usize,
     /// Line number of the YAML node that is being read, for error messages.
     line: usize,
+    /// Whether the names and topics of a deny rule are being read.
+    denies: bool,
     problems: &'a mut Vec<String>,
 }
 
@@ -103,6 +106,7 @@ impl Reader<'_> {
                 (false, Vec::new())
             }
         };
+        self.denies = !allow;
         let (anonymous, is_exact) = (self.flag(rule, "anonymous"), self.flag(rule, "exact") == Some(true));
         let users = self.names(rule, "users");
         if anonymous == Some(true) && !users.is_empty() {
@@ -122,8 +126,6 @@ impl Reader<'_> {
     fn check_denied(&mut self, text: &str) {
         if text.contains("${") {
             self.problem(format!("{text:?} has an unknown placeholder; use `%c` (client id) or `%u` (user name)"));
-        } else if text.contains(['\n', '\r']) {
-            self.problem(format!("{text:?} has a line break; write several values as a list, [one, two]"));
         }
     }
 
@@ -208,6 +210,7 @@ impl Reader<'_> {
         let items = if let Data::List(items) = &value.data { items.as_slice() } else { std::slice::from_ref(value) };
         let mut texts = Vec::new();
         for item in items {
+            let first = texts.len();
             match &item.data {
                 Data::Plain(text) if key == "topics" && text.contains(',') => {
                     // Topics may contain commas, so this could be one topic or several.
@@ -222,6 +225,10 @@ impl Reader<'_> {
                 Data::Quoted(text) => texts.push(text.clone()),
                 Data::Null | Data::List(_) | Data::Map(_) => texts.push(String::new()),
             }
+            if self.denies {
+                let parts: Vec<_> = texts[first..].iter().flat_map(|text| lines(text, item.is_folded)).collect();
+                texts.extend(parts);
+            }
         }
         if texts.is_empty() || texts.iter().any(String::is_empty) {
             self.problem(format!("{key} = {} must be a text or a list of texts", show(value)));
@@ -229,6 +236,13 @@ impl Reader<'_> {
         }
         texts
     }
+}
+
+/// Returns the values that a text of several lines may stand for. A deny rule covers them too, because its author may
+/// have taken the lines for a list, and later rules could then allow what it should deny (P8).
+fn lines(text: &str, is_folded: bool) -> impl Iterator<Item = String> {
+    let parts = text.split(move |c| c == '\n' || c == '\r' || is_folded && c == ' ').map(str::trim);
+    parts.filter(move |part| !part.is_empty() && *part != text.trim_matches(' ')).map(str::to_owned)
 }
 
 /// Formats a YAML value on one line, for an error message.
@@ -318,15 +332,26 @@ mod tests {
     }
 
     #[test]
+    fn a_deny_rule_covers_each_line_of_a_text() {
+        for users in ["|\n    ann\n    bob", ">\n    ann\n    bob", ">-\n    ann\n    bob", "ann\n    bob"] {
+            let rules = Rules::parse(&format!("rules:\n- deny: connect\n  users: {users}\n")).unwrap();
+            assert_eq!(["ann", "bob", "eve"].map(|user| rules.may_connect("c", Some(user))), [false, false, true]);
+        }
+        let rules = Rules::parse("rules:\n- deny: connect\n  users: >-\n    Ann Lee\n").unwrap();
+        assert!(!rules.may_connect("c", Some("Ann Lee")) && rules.may_connect("c", Some("Ann")));
+        let topics = |kind: &str| {
+            let rules = super::RuleList::parse(&format!("rules:\n- {kind}: all\n  topics: |-\n    a\n    b\n"));
+            rules.unwrap().0.remove(0).topics
+        };
+        assert_eq!(topics("deny"), ["a\nb", "a", "b"]);
+        assert_eq!(topics("allow"), ["a\nb"]);
+    }
+
+    #[test]
     fn a_deny_rule_that_would_match_nothing_is_refused() {
-        for (keys, expected) in [
-            ("topics: 'a/${cert_common_name}'", "unknown placeholder"),
-            ("topics: a\n  users: '${peerhost}'", "unknown placeholder"),
-            ("topics: |\n    a\n    b", "line break"),
-            ("topics: a\n  users: >\n    ann", "line break"),
-        ] {
+        for keys in ["topics: 'a/${cert_common_name}'", "topics: a\n  users: '${peerhost}'"] {
             let error = Rules::parse(&format!("rules:\n- deny: all\n  {keys}\n")).unwrap_err().to_string();
-            assert!(error.contains(expected), "{error}");
+            assert!(error.contains("unknown placeholder"), "{error}");
             // Release 0.3.0 starts with such a rule, and it allows nothing that it was not meant to.
             assert!(Rules::parse(&format!("rules:\n- allow: all\n  {keys}\n")).is_ok());
         }
