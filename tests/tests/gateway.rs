@@ -1,4 +1,4 @@
-//! Tests of wills whose listener only one node has, while another node publishes them.
+//! Tests of clients whose listener only one node has, while another node leads their sessions.
 
 use hermod_tests::lab::{Cluster, ClusterSetup, Net};
 use hermod_tests::wire::{Connect, Level, Will};
@@ -43,8 +43,14 @@ impl<'a> Site<'a> {
         Ok(Self { cluster, gateway, cameras, watcher })
     }
 
-    /// Connects a camera with a will on `state/ID`.
+    /// Connects a camera with a will on `state/ID`, while another node than the gateway leads the sessions.
     fn connect(&self, id: &str, user: &str, delay: u32) -> io::Result<Client> {
+        if self.cluster.wait_leader("inbox", LIMIT)? == self.gateway {
+            let name = self.cluster.json(self.gateway, "/cluster")?["me"].as_str().unwrap_or_default().to_owned();
+            self.run(&["drain", &name])?;
+            self.run(&["drain", &name, "--undo"])?;
+            wait_until("the gateway is ready", LIMIT, || Ok(self.cluster.unready(self.gateway).is_none()))?;
+        }
         let will = Some(Will { topic: &format!("state/{id}"), payload: id, delay });
         let connect = Connect { login: Some((user, PASSWORD)), will, ..Connect::persistent(Level::V5, id) };
         Client::connect(self.cameras, &connect)
@@ -125,5 +131,50 @@ fn the_rules_of_a_gateway_decide_about_the_wills_of_its_crash_if_it_restarts_at_
     site.cluster.kill(site.gateway)?;
     site.cluster.launch(site.gateway)?;
     assert_eq!(site.watcher.message()?.payload, "crashed");
+    Ok(())
+}
+
+/// Asks a node to subscribe an offline client to a filter, and returns the HTTP status.
+fn subscribe_offline(cluster: &Cluster<'_>, node: usize, client: &str, filter: &str) -> io::Result<u16> {
+    let headers = [("client_id", client), ("topic_filter", filter), ("sub_qos", "1")];
+    let mut status = 0;
+    // The request fails until the session has no connection and no will.
+    wait_until("the node decides", LIMIT, || {
+        status = cluster.ask_with(node, "PUT /sub", &headers, "")?.0;
+        Ok(status < 500)
+    })?;
+    Ok(status)
+}
+
+#[test]
+fn any_node_subscribes_the_offline_client_of_a_gateway() -> io::Result<()> {
+    let (net, scratch) = (Net::loopback(3), tempfile::tempdir()?);
+    let file = scratch.path().join("cameras.txt");
+    write_users(&file, &["ann"])?;
+    let site = Site::start(&net, scratch.path(), &[&format!("usersFile={}", file.display())], Vec::new())?;
+    site.connect("camera", "ann", 0)?.disconnect()?;
+    for node in 0..3 {
+        assert_eq!(subscribe_offline(&site.cluster, node, "camera", &format!("commands/{node}"))?, 200);
+    }
+    Ok(())
+}
+
+#[test]
+fn different_rules_files_do_not_let_an_operator_add_a_subscription_that_all_deny() -> io::Result<()> {
+    let (net, scratch) = (Net::loopback(3), tempfile::tempdir()?);
+    let mut cluster = Cluster::prepare(&net, ClusterSetup::of(3)?, scratch.path())?;
+    for node in 0..3 {
+        let file = scratch.path().join(format!("acl-{node}.yml"));
+        fs::write(&file, format!("rules: [{{allow: all, topics: [open, 'site-{node}']}}]"))?;
+        cluster.change_arguments(vec![format!("-Dauth.aclFile={}", file.display())]);
+        cluster.launch(node)?;
+    }
+    wait_until("every node knows that the rules differ", LIMIT, || {
+        Ok((0..3).all(|node| cluster.get(node, "/ready").is_ok_and(|it| it.0 == 200))
+            && (0..3).all(|node| cluster.run(node, &["status"]).is_ok_and(|(_, it)| it.contains("differ"))))
+    })?;
+    Client::connect(cluster.mqtt(0), &Connect::persistent(Level::V5, "meter"))?.disconnect()?;
+    assert_eq!(subscribe_offline(&cluster, 0, "meter", "open")?, 200);
+    assert_eq!(subscribe_offline(&cluster, 0, "meter", "secret")?, 401);
     Ok(())
 }

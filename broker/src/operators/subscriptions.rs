@@ -92,7 +92,7 @@ async fn of_sleeper(
         options.is_some_and(|options| rights.may_subscribe(&filter, options.qos) == Subscribing::Denied)
     };
     // If the client may use another node's listener, only its next CONNECT can tell.
-    if !node.access.rules_differ()
+    if !node.access.has_listener_elsewhere()
         && node.principals(&id, &owner).iter().all(|client| node.access.of_stored(client).iter().all(is_denied))
     {
         let denied = "an access rule does not let this client subscribe to the filter".to_owned();

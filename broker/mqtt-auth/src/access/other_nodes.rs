@@ -139,6 +139,12 @@ impl Access {
         self.comparison.lacks_users.load(Ordering::Relaxed)
     }
 
+    /// Returns whether a client may have used a listener that only other nodes have.
+    #[must_use]
+    pub fn has_listener_elsewhere(&self) -> bool {
+        self.has_users_elsewhere() || self.accepts_anonymous_elsewhere()
+    }
+
     /// Returns whether a listener that only other nodes have accepts anonymous clients.
     pub(super) fn accepts_anonymous_elsewhere(&self) -> bool {
         self.comparison.lacks_anonymous.load(Ordering::Relaxed)

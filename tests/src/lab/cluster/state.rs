@@ -43,7 +43,22 @@ impl Cluster<'_> {
     /// # Errors
     /// As [`Self::get`].
     pub fn ask(&self, node: usize, request: &str, body: &str) -> io::Result<(u16, String)> {
-        http(self.api(node), request, &[("Authorization", &format!("Bearer {TOKEN}"))], body, ANSWER)
+        self.ask_with(node, request, &[], body)
+    }
+
+    /// Like [`Self::ask`], with further headers.
+    ///
+    /// # Errors
+    /// As [`Self::get`].
+    pub fn ask_with(
+        &self,
+        node: usize,
+        request: &str,
+        headers: &[(&str, &str)],
+        body: &str,
+    ) -> io::Result<(u16, String)> {
+        let token = format!("Bearer {TOKEN}");
+        http(self.api(node), request, &[&[("Authorization", token.as_str())], headers].concat(), body, ANSWER)
     }
 
     pub(in crate::lab) fn look(&self, node: usize, path: &str) -> io::Result<(u16, String)> {
