@@ -122,6 +122,8 @@ pub enum Fate {
     Refused,
     /// Like [`Self::Refused`], but the error waits for [`Doubtful::release`].
     RefusedLate,
+    /// The command is not applied, and the caller learns that the disk is full.
+    NoSpace,
     /// The command waits for [`Doubtful::release`].
     Late,
     /// The command is applied, but its reply waits for [`Doubtful::release`].
@@ -198,6 +200,7 @@ impl RangeClient for Doubtful {
                 })
             }
             Some((_, Fate::Refused)) => Box::pin(std::future::ready(refused())),
+            Some((_, Fate::NoSpace)) => Box::pin(std::future::ready(Err(MutateError::NoSpace { free: 0, needed: 1 }))),
             Some((_, Fate::RefusedLate)) => {
                 let (released, done) = (Arc::clone(&self.released), Arc::clone(&self.late_is_done));
                 Box::pin(async move {

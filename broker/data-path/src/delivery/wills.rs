@@ -144,11 +144,16 @@ async fn publish_will(
     if !node.inbox.has_due_will(inbox, version) {
         return Ok(Outcome::NotDue);
     }
-    let delete = async || {
+    let drop_will = async |cause| {
         let (tenant, message) = (inbox.tenant.clone(), Arc::clone(&will.message));
         let origin = Origin::Will { inbox: inbox.clone(), version, members: None };
         let deletion = node.inbox.insert(Insert { tenant, message, receivers: Vec::new(), origin, chain: None });
-        deletion.await.map(|_| Outcome::Published)
+        let deleted = deletion.await;
+        // After any other error, the will is still stored, and the next attempt counts it.
+        if matches!(deleted, Ok(_) | Err(InboxError::Unknown)) {
+            node.metrics.node().dropped.inc(cause);
+        }
+        deleted.map(|_| Outcome::Published)
     };
     let tenant = node.tenants.find(&inbox.tenant);
     let expires_at = will.expiry_secs.map(|secs| node.clock.wall().plus_secs(u64::from(secs)));
@@ -159,7 +164,6 @@ async fn publish_will(
     if !node.refresh_access() {
         return Err(InboxError::Unavailable { cause: "this node can't read the users and rules".to_owned() });
     }
-    let is_allowed = node.may_publish_will(inbox, will).await?;
     // A will records no generation. It belongs to that of its permit if its session still exists.
     if tenant.generation() > 0 {
         let caught_up = node.inbox.linearize_range(node.inbox.number_of(inbox)).await;
@@ -168,23 +172,23 @@ async fn publish_will(
             return Err(InboxError::Unavailable { cause: Refused::TenantDeleted.to_string() });
         }
     }
-    // The wait for the permit may have outlasted the range, if its recovery was undone.
+    let is_enabled = tenant.settings().enabled && !node.is_revived(inbox, version.incarnation);
+    let is_allowed = is_enabled && node.may_publish_will(inbox, will).await?;
+    // These waits may have outlasted the range, if its recovery was undone.
     if !node.inbox.has_due_will(inbox, version) {
         return Ok(Outcome::NotDue);
     }
-    if !tenant.settings().enabled || node.is_revived(inbox, version.incarnation) {
-        node.metrics.node().dropped.inc(counters::TENANT_DISABLED);
+    if !is_enabled {
         debug!(client = %inbox.client, topic = ?will.message.topic.as_str(), "dropped the will of this client, because its tenant is disabled or deleted");
-        return delete().await;
+        return drop_will(counters::TENANT_DISABLED).await;
     }
     if node.tenants.has_damaged_deletion(&inbox.tenant) {
         return Err(InboxError::Unavailable { cause: "the deletion record of the tenant is damaged".to_owned() });
     }
     if !is_allowed {
         node.metrics.node().denied.inc(counters::denied_publish(will.message.retain));
-        node.metrics.node().dropped.inc(counters::WILL_NOT_AUTHORIZED);
         info!(client = %inbox.client, topic = ?will.message.topic.as_str(), "dropped the will of this client, because the client is no longer authorized to publish it");
-        return delete().await;
+        return drop_will(counters::WILL_NOT_AUTHORIZED).await;
     }
     let will = Will { node, tenant: &tenant, inbox, version, message, permit };
     if node.other_nodes.is_in_cluster() {
@@ -396,6 +400,25 @@ mod tests {
         until("the will is due", || node.inbox.has_due_will(&id, version)).await;
         assert!(publish_will(node, &id, version, &view.will.unwrap()).await.is_err());
         assert_eq!(node.metrics.node().dropped.get(counters::WILL_NOT_AUTHORIZED), 0);
+    }
+
+    #[tokio::test]
+    async fn a_denied_will_counts_once_although_its_first_deletion_fails() {
+        let cluster = Cluster::start(1).await;
+        let (member, node) = (&cluster.members[0], &cluster.members[0].node);
+        let device = cluster.connect(0, Connect { will: Some(will()), ..persistent(Version::V5, "meter-7") }).await;
+        let id = ClientKey { tenant: TenantId::default(), client: ClientId::new("meter-7").unwrap() };
+        let version = node.inbox.view(&id, 0, 0).unwrap().unwrap().summary.version;
+        node.conditions.set(Condition::AccessUnknown, true);
+        drop(device);
+        until("the will is due", || node.inbox.has_due_will(&id, version)).await;
+        node.access.set_cluster_rules(ClusterRules::parse("rules: [{deny: publish, topics: state}]").unwrap());
+        member.to_inboxes.doom("offline", Fate::NoSpace);
+        node.conditions.set(Condition::AccessUnknown, false);
+        let dropped = || node.metrics.node().dropped.get(counters::WILL_NOT_AUTHORIZED);
+        until("the will is dropped", || !node.inbox.has_due_will(&id, version) && dropped() > 0).await;
+        assert!(member.to_inboxes.has_come());
+        assert_eq!(dropped(), 1);
     }
 
     #[tokio::test]
