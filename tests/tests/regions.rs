@@ -133,6 +133,8 @@ fn with_a_limit_for_the_lag_the_active_region_stops_before_the_standby_takes_ove
     let (status, why) = cluster.ask(0, "POST /api/v1/restore", &restore)?;
     assert!(status == 503 && why.contains("standby region is silent"), "{status}: {why}");
     until_says(&cluster, 0, "status", false, "`hermod region max-lag off` lets the cluster go on")?;
+    let backup = format!("backup create {}", scratch.path().join("east.backup").display());
+    until_says(&cluster, 0, &backup, true, "the lag limit has stopped this region")?;
     cluster.resume(2)?;
     // A lease lasts for the limit minus the lag, so the first one after the pause can end at once.
     let mut code = None;

@@ -129,6 +129,7 @@ impl Nodes {
         let imported = self.import_part(found, after, &tenants).await;
         // A request that has failed may have added data too.
         self.check_admitted(&tenants).await?;
+        check_lease(&self.node)?;
         Ok(ImportedPart { skipped_tenants: tenants.skipped(), ..imported? })
     }
 

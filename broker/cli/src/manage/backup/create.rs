@@ -2,12 +2,13 @@
 
 use super::file::{Progress, unusable};
 use super::{content, warn_of_gaps};
-use crate::node::Node;
+use crate::node::{Node, read};
 use crate::{CliError, output};
 use backup_file::{Block, Difference, Earlier, FileError, Head, Parser, Totals, Writer, records};
 use base_files::Draft;
 use base_types::TenantId;
-use management::model::Backup;
+use management::Condition;
+use management::model::{Backup, ClusterStatus};
 use management::words::{list, size};
 use serde_json::json;
 use std::fs::{self, File};
@@ -87,6 +88,12 @@ impl Write for Target {
     }
 }
 
+/// Returns whether the node is known to be in a region that the lag limit has stopped.
+fn lacks_lease(node: &Node) -> bool {
+    let status = node.get("/cluster").and_then(read::<ClusterStatus>);
+    status.is_ok_and(|status| status.problems.iter().any(|problem| problem.condition() == Condition::NoLease))
+}
+
 /// Makes a backup. With `since`, it contains only what differs from that earlier backup. With `tenant`, it contains
 /// only the data of this tenant, and does not count as the last backup of the cluster; nor does a backup without
 /// quorum. `query` has the options for the node.
@@ -108,6 +115,12 @@ pub(super) fn create(
     let bytes = target.bytes;
     target.complete(path).map_err(failed())?;
     warn_of_gaps(&head);
+    if lacks_lease(node) {
+        output::warn(
+            "the lag limit has stopped this region. If a standby region was promoted, this backup lacks everything \
+             that it has stored since, so make another one there",
+        );
+    }
     if !head.unconfirmed.is_empty() {
         output::warn(format_args!(
             "{} did not answer. After a restore, clients of this node may get some messages again that they had \
