@@ -710,6 +710,59 @@ async fn the_longest_log_survives_even_a_learners_and_a_failed_attempt_is_undone
     }
 }
 
+/// Loses two of three voters. The third was cut off before a learner was added, and lacks the commands 50 to 100.
+/// Returns that voter; the learner is on node 3.
+async fn outlive_by_unknown_learner() -> (Cluster, usize) {
+    let mut cluster = Cluster::of(4).await;
+    cluster.grow_among(&[0, 1, 2]).await;
+    let leader = cluster.leader_among(&[0, 1, 2]).await;
+    let (other, stale) = ((leader + 1) % 3, (leader + 2) % 3);
+    send(&cluster, leader, 0..50).await;
+    cluster.isolate(stale);
+    let leader = cluster.lead(&[leader, other], with_learner(3)).await;
+    send(&cluster, leader, 50..100).await;
+    until("the learner has all commands", || cluster.view(3).last == cluster.view(leader).last).await;
+    for node in (0..3).filter(|node| *node != stale) {
+        cluster.kill(node).await;
+    }
+    cluster.hub.heal();
+    alone(&cluster, 3).await;
+    (cluster, stale)
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_stale_voter_is_not_recovered_beside_a_member_that_has_joined_without_it() {
+    let (cluster, stale) = outlive_by_unknown_learner().await;
+    let ReplicaView { range, replica: learner, .. } = cluster.view(3);
+    cluster.introduce(stale);
+    assert_eq!(cluster.node(stale).survey("inbox", range).await.unwrap().best, Some(learner));
+    let refused = try_to_recover(&cluster, stale).await;
+    assert!(matches!(refused, Err(ExecuteError::LongerLog { replica, .. }) if replica == learner), "{refused:?}");
+    cluster.shutdown().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_stale_voter_promises_to_a_survivor_that_it_has_not_heard_of_until_that_one_gives_up() {
+    let (mut cluster, stale) = outlive_by_unknown_learner().await;
+    // The paused clock would not advance while a thread is blocked.
+    tokio::time::resume();
+    cluster.freeze_data(3, true);
+    tokio::select! {
+        outcome = try_to_recover(&cluster, 3) => panic!("{outcome:?}"),
+        () = until("the voter has promised", || cluster.view(stale).fault.is_some()) => {}
+    }
+    cluster.break_after(3, None, Some(0));
+    cluster.freeze_data(3, false);
+    tokio::time::pause();
+    cluster.crash(3).await;
+    cluster.start(3).await;
+    until("the promise is withdrawn", || cluster.view(stale).fault.is_none()).await;
+    recover(&cluster, 3).await;
+    soon(cluster.range(3).ready()).await;
+    assert_eq!(sorted(&cluster.range(3)), (0..100).collect::<Vec<_>>());
+    cluster.shutdown().await;
+}
+
 #[tokio::test(start_paused = true)]
 async fn of_two_survivors_that_recover_at_the_same_moment_at_most_one_goes_on() {
     for _ in 0..12 {

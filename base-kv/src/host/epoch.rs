@@ -32,8 +32,8 @@ use base_kv_api::recovery::{Answer, Member, Standing};
 use base_kv_api::{RangeId, ReplicaId};
 use base_region::Term;
 use base_rpc::{CallError, Lane, Service};
-use base_types::WallMs;
 use base_types::wire::{Reader, WireError};
+use base_types::{NodeId, WallMs};
 use bytes::{BufMut, BytesMut};
 use std::sync::Arc;
 use std::time::Duration;
@@ -70,6 +70,8 @@ impl MemberAnswer {
 const ASK_WHETHER_IT_WOULD_KNOW: u8 = 1;
 /// Request of a new replica, which knows no members yet, for the state of any replica of its Raft group.
 const ASK_ANY_MEMBER: u8 = 2;
+/// Like [`ASK_ANY_MEMBER`], and the answer begins with the ID of that replica. Older releases report no replica.
+const ASK_WHICH_MEMBER: u8 = 3;
 
 fn read_member_answer(mut r: Reader) -> Result<(Standing, Option<LogId>, bool), WireError> {
     let (standing, last) = (read_standing(&mut r)?, raft::read_log_id(&mut r)?);
@@ -102,25 +104,50 @@ pub(super) async fn ask_members(
     let membership = replica.membership();
     let membership = membership.membership();
     let others = membership.nodes().filter(|(id, _)| **id != replica.id);
-    let deadline = replica.stretch(ANSWER_DEADLINE);
-    let asked = others.map(|(to, host)| {
-        let address = Address { range: replica.range, from: replica.id, to: *to };
-        let mut body = address.head(if promise_to.is_some() { kind::PROMISE } else { kind::STANDING }, 24);
-        match &promise_to {
-            Some(to) => put_range(&mut body, to),
-            None => body.put_u8(ASK_WHETHER_IT_WOULD_KNOW),
-        }
-        let (replica, node, votes) = (*to, host.0, membership.voter_ids().any(|id| id == *to));
-        let asked = network.ask(node, Lane::Raft, Service::REPLICA, body.freeze(), deadline);
-        async move {
-            let (answer, last, would_know) = answer(asked.await);
-            MemberAnswer { member: Member { replica, node, votes, answer }, last, would_know }
-        }
-    });
+    let asked = others.map(|(to, host)| ask_member(network, replica, (*to, host.0), promise_to));
     let answers = futures_util::future::join_all(asked).await;
     let heard = answers.iter().filter(|it| !matches!(it.member.answer, Answer::Unreachable | Answer::Silent(_)));
     replica.majority_clock.heard_from(heard.map(|answer| answer.member.replica));
     answers
+}
+
+async fn ask_member(
+    network: &SharedNetwork,
+    replica: &Replica,
+    (to, node): (ReplicaId, NodeId),
+    promise_to: Option<RangeId>,
+) -> MemberAnswer {
+    let address = Address { range: replica.range, from: replica.id, to };
+    let mut body = address.head(if promise_to.is_some() { kind::PROMISE } else { kind::STANDING }, 24);
+    match &promise_to {
+        Some(to) => put_range(&mut body, to),
+        None => body.put_u8(ASK_WHETHER_IT_WOULD_KNOW),
+    }
+    let votes = replica.membership().voter_ids().any(|id| id == to);
+    let asked = network.ask(node, Lane::Raft, Service::REPLICA, body.freeze(), replica.stretch(ANSWER_DEADLINE));
+    let (answer, last, would_know) = answer(asked.await);
+    MemberAnswer { member: Member { replica: to, node, votes, answer }, last, would_know }
+}
+
+/// Asks all other nodes for members that have joined the Raft group after the end of a replica's log, so that the
+/// replica has never heard of them. They answer like learners.
+pub(super) async fn ask_later_members(network: &SharedNetwork, replica: &Replica, term: Term) -> Vec<MemberAnswer> {
+    let mut body = Address { range: replica.range, from: replica.id, to: ReplicaId::default() }.head(kind::STANDING, 1);
+    body.put_u8(ASK_WHICH_MEMBER);
+    let body = wire::in_term(term, body);
+    let ask = async |node| {
+        let asked = network.ask(node, Lane::Raft, Service::REPLICA, body.clone(), replica.stretch(ANSWER_DEADLINE));
+        let mut r = asked.await.ok()?;
+        let id = raft::read_replica(&mut r).ok()?;
+        let (answer, last, would_know) = answer(Ok(r));
+        let is_later = last > replica.last() && replica.membership().membership().get_node(&id).is_none();
+        is_later.then_some(MemberAnswer {
+            member: Member { replica: id, node, votes: false, answer },
+            last,
+            would_know,
+        })
+    };
+    futures_util::future::join_all(network.mesh.others().into_iter().map(ask)).await.into_iter().flatten().collect()
 }
 
 /// Returns whether another member says that the Raft group of a replica outlasts `later`. A replica that has restarted
@@ -274,8 +301,15 @@ impl Inner {
             let (promise, asked) = (replica.fence.promise(), Instant::now());
             let is_new = replica.membership().log_id().is_none();
             let (network, term) = (&inner.shared.network, inner.term_of(&replica));
-            let answers = tokio::join!(ask_members(network, &replica, None), ask_other_nodes(network, &replica, term));
-            let answers = [answers.0, answers.1].concat();
+            // The survivor of a recovery may have joined after the end of this replica's log.
+            let is_unknown = |(id, _): &(ReplicaId, NodeId)| replica.membership().membership().get_node(id).is_none();
+            let survivor = promise.and_then(|promise| promise.survivor).filter(is_unknown);
+            let answers = tokio::join!(
+                ask_members(network, &replica, None),
+                ask_other_nodes(network, &replica, term),
+                futures_util::future::join_all(survivor.map(|it| ask_member(network, &replica, it, None))),
+            );
+            let answers = [answers.0, answers.1, answers.2].concat();
             let answers_enough = (there(&answers) + 1) * 2 > replica.membership().voter_ids().count();
             let majority = replica.inquired(answers_enough);
             let working =
@@ -392,9 +426,8 @@ impl Inner {
         !self.shared.has_crashed || replica.majority_clock.missed().is_some()
     }
 
-    fn tell_standing(&self, replica: &Replica) -> BytesMut {
+    fn tell_standing(&self, replica: &Replica, mut done: BytesMut) -> BytesMut {
         let (standing, last) = self.standing(replica);
-        let mut done = wire::done(96);
         put_standing(&mut done, &standing);
         raft::put_log_id(&mut done, last.as_ref());
         done
@@ -404,9 +437,13 @@ impl Inner {
     pub(super) fn answer_standing(&self, address: &Address, mut r: Reader) -> Result<BytesMut, Refusal> {
         let request = r.u8().ok();
         let any_member = || self.replicas.read().values().find(|it| it.range == address.range).cloned();
-        let found = if request == Some(ASK_ANY_MEMBER) { any_member() } else { None };
+        let found = if matches!(request, Some(ASK_ANY_MEMBER | ASK_WHICH_MEMBER)) { any_member() } else { None };
         let replica = found.map_or_else(|| self.member(address), Ok)?;
-        let mut done = self.tell_standing(&replica);
+        let mut done = wire::done(112);
+        if request == Some(ASK_WHICH_MEMBER) {
+            raft::put_replica(&mut done, replica.id);
+        }
+        let mut done = self.tell_standing(&replica, done);
         if request == Some(ASK_WHETHER_IT_WOULD_KNOW) {
             done.put_u8(u8::from(self.would_know(&replica)));
         }
@@ -414,12 +451,15 @@ impl Inner {
     }
 
     /// Handles the request of a member that recovers the range: the replica on this node promises to leave its Raft
-    /// group, and the answer contains the end of its Raft log. From then on, the log gets no more entries.
-    pub(super) async fn answer_promise(&self, address: &Address, to: RangeId) -> Result<BytesMut, Refusal> {
+    /// group, and the answer contains the end of its Raft log. From then on, the log gets no more entries. The
+    /// survivor is on `node`. It may have joined after the end of this replica's log.
+    pub(super) async fn answer_promise(
+        &self,
+        address: &Address,
+        node: NodeId,
+        to: RangeId,
+    ) -> Result<BytesMut, Refusal> {
         let replica = self.member(address)?;
-        let node = replica.membership().membership().get_node(&address.from).map(|host| host.0);
-        let node =
-            node.ok_or_else(|| failed(format!("replica {} is no member of the range on this node", address.from)))?;
         if replica.is_working() || !to.succeeds(&replica.range) {
             return Err(failed("a majority of the voters works"));
         }
@@ -431,7 +471,7 @@ impl Inner {
         );
         self.shared.changed();
         self.shared.writer.write(vec![promise.change(Slot(replica.id.counter))]).await.map_err(failed)?;
-        Ok(self.tell_standing(&replica))
+        Ok(self.tell_standing(&replica, wire::done(96)))
     }
 }
 
@@ -439,7 +479,6 @@ impl Inner {
 mod tests {
     use super::*;
     use crate::host_test::Disk;
-    use base_types::NodeId;
 
     const RANGE: RangeId = RangeId { id: 0, lineage: 7, epoch: 1 };
 

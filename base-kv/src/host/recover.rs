@@ -18,7 +18,7 @@
 //! complete new one. After a failed attempt, the members take back their promises as soon as they learn of the failure
 //! from the survivor (`epoch.rs`).
 
-use super::epoch::{MemberAnswer, ask_members};
+use super::epoch::{MemberAnswer, ask_later_members, ask_members};
 use super::execute::ExecuteError;
 use super::notes::{Archived, Estimate, Note, Origin, Sealed};
 use super::record::State;
@@ -210,14 +210,18 @@ impl Inner {
         found.filter(|replica| !replica.fence.is_frozen()).cloned().ok_or(ExecuteError::NoReplica(range))
     }
 
-    /// Asks all members for their state. The replica itself comes first in the result. If `later` is given, a recovery
+    /// Asks all members for their state, even those that the replica has not heard of. The replica itself comes first
+    /// in the result. If `later` is given, a recovery
     /// creates this new Raft group, and the members also promise to take no further part in the old one.
     async fn survey(&self, replica: &Replica, later: Option<RangeId>) -> Vec<MemberAnswer> {
         let (standing, last) = self.standing(replica);
         let votes = replica.membership().voter_ids().any(|id| id == replica.id);
         let own = Member { replica: replica.id, node: self.shared.node, votes, answer: Answer::Here(standing) };
         let mut answers = vec![MemberAnswer { member: own, last, would_know: self.would_know(replica) }];
-        answers.extend(ask_members(&self.shared.network, replica, later).await);
+        let (network, term) = (&self.shared.network, self.term_of(replica));
+        let (known, unknown) =
+            tokio::join!(ask_members(network, replica, later), ask_later_members(network, replica, term));
+        answers.extend(known.into_iter().chain(unknown));
         answers
     }
 

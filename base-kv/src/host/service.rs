@@ -16,8 +16,8 @@ use base_kv_api::recovery::Fork;
 use base_kv_api::{KvError, RangeId, ReplicaId};
 use base_region::Term;
 use base_rpc::{LogLimit, Reply, Service};
-use base_types::NodeRun;
 use base_types::wire::{Reader, WireError};
+use base_types::{NodeId, NodeRun};
 use bytes::{Bytes, BytesMut};
 use futures_util::future::OptionFuture;
 use openraft::raft::VoteResponse;
@@ -30,7 +30,7 @@ use tokio::time::Instant;
 pub(super) fn serve(inner: &Arc<Inner>) {
     let mesh = &inner.shared.network.mesh;
     let invalid_log = Arc::new(LogLimit::default());
-    let handler = |handle: fn(&Arc<Inner>, Bytes, Reply) -> Result<(), WireError>| {
+    let handler = |handle: fn(&Arc<Inner>, NodeId, Bytes, Reply) -> Result<(), WireError>| {
         let inner: Weak<Inner> = Arc::downgrade(inner);
         let invalid_log = Arc::clone(&invalid_log);
         Arc::new(move |from: NodeRun, body: Bytes, reply: Reply| {
@@ -39,7 +39,7 @@ pub(super) fn serve(inner: &Arc<Inner>) {
             if wire::format_of(&body).is_some_and(|format| format > inner.shared.log_format.sealed()) {
                 return;
             }
-            if let Err(error) = handle(&inner, body, reply)
+            if let Err(error) = handle(&inner, from.node, body, reply)
                 && invalid_log.is_due(from.node, Instant::now())
             {
                 tracing::warn!(%error, from = %from.node, "dropped a message from another node to a Raft replica of this node, because it can't be decoded");
@@ -86,7 +86,7 @@ fn answer(reply: Reply, outcome: impl Future<Output = Result<BytesMut, Refusal>>
     base_task::critical("Raft request").spawn(async move { reply.send(wire::reply(outcome.await)) });
 }
 
-fn raft(inner: &Arc<Inner>, body: Bytes, reply: Reply) -> Result<(), WireError> {
+fn raft(inner: &Arc<Inner>, _: NodeId, body: Bytes, reply: Reply) -> Result<(), WireError> {
     let (what, r) = opened(body)?;
     if what == kind::HEARTBEATS {
         let mut replies = Vec::new();
@@ -157,7 +157,7 @@ fn append(inner: &Inner, r: Reader, back: AppendReply) -> Result<(), WireError> 
     Ok(())
 }
 
-fn range(inner: &Arc<Inner>, body: Bytes, reply: Reply) -> Result<(), WireError> {
+fn range(inner: &Arc<Inner>, _: NodeId, body: Bytes, reply: Reply) -> Result<(), WireError> {
     let (what, r) = opened(body)?;
     let (address, mut r) = addressed(r)?;
     let replica = match inner.find(&address) {
@@ -193,7 +193,7 @@ fn range(inner: &Arc<Inner>, body: Bytes, reply: Reply) -> Result<(), WireError>
     Ok(())
 }
 
-fn replica(inner: &Arc<Inner>, body: Bytes, reply: Reply) -> Result<(), WireError> {
+fn replica(inner: &Arc<Inner>, sender: NodeId, body: Bytes, reply: Reply) -> Result<(), WireError> {
     let (term, what, r) = wire::opened_in_term(body)?;
     let (address, mut r) = addressed(r)?;
     let inner = Arc::clone(inner);
@@ -268,7 +268,7 @@ fn replica(inner: &Arc<Inner>, body: Bytes, reply: Reply) -> Result<(), WireErro
         kind::PROMISE => {
             let later = wire::read_range(&mut r)?;
             r.finish()?;
-            answer(reply, async move { inner.answer_promise(&address, later).await });
+            answer(reply, async move { inner.answer_promise(&address, sender, later).await });
         }
         other => return Err(WireError::UnknownFormat(other)),
     }

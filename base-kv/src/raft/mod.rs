@@ -35,7 +35,7 @@ pub(crate) use catch_up::CatchUpRate;
 pub(crate) use chunks::CHUNKS_AT_ONCE;
 pub(crate) use codec::{
     put_log_id, put_membership, put_replica, put_standing, put_vote, read_log_id, read_membership, read_standing,
-    read_vote, replica,
+    read_vote, replica as read_replica, replica,
 };
 pub(crate) use copy::{copy_data, copy_log};
 pub(crate) use fence::{Fence, Promise};

@@ -479,12 +479,15 @@ fn other_estimator(range: &RangeSurvey) -> Option<NodeId> {
 }
 
 /// Replaces the estimated loss of `range` by the one that its survivor's node gives in `answers`. Without that answer,
-/// the loss is unknown.
+/// the loss is unknown. If the survivor knows later members, its whole survey applies.
 fn take_estimate(range: &mut RangeSurvey, answers: &[RangeSurvey]) {
     let survivors = answers.iter().find(|it| {
         let is_by_survivor = it.survivor_here == Some(true) && it.survivor == range.survivor;
         is_by_survivor && it.store == range.store && it.range == range.range
     });
+    if let Some(later) = survivors.filter(|it| it.config > range.config) {
+        *range = RangeSurvey { survivor_here: Some(false), ..later.clone() };
+    }
     range.lost_at_most = survivors.and_then(|it| it.lost_at_most);
     range.lost_probably = survivors.and_then(|it| it.lost_probably);
     range.last_change_millis = survivors.and_then(|it| it.last_change_millis).or(range.last_change_millis);
@@ -560,6 +563,8 @@ mod tests {
         assert_eq!(lagging, survey("dist", false, 59));
         take_estimate(&mut lagging, &answers[..3]);
         assert_eq!((lagging.lost_at_most, lagging.lost_probably), (None, None), "the survivor does not answer");
+        take_estimate(&mut lagging, &[RangeSurvey { config: 7, ..survey("dist", true, 59) }]);
+        assert_eq!(lagging, RangeSurvey { config: 7, ..survey("dist", false, 59) }, "the survivor knows later members");
     }
 
     #[test]
