@@ -19,6 +19,7 @@ mod maintenance;
 mod merge;
 mod names;
 mod operator;
+mod outdated;
 mod ownerless;
 mod pending;
 mod regions;

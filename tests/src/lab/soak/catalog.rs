@@ -198,7 +198,7 @@ pub(super) static KINDS: &[Kind] = &[
         Disasters,
         disasters::recover,
         &[
-            ("old", &["returns", "gone", "diverged"]),
+            ("old", &["returns", "gone", "diverged", "outdated"]),
             (
                 "writes",
                 &[

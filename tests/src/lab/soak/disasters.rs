@@ -3,6 +3,7 @@
 use super::accounting::{Ledger, SLEEPER};
 use super::archives::Diverged;
 use super::faults::FaultKind;
+use super::outdated::Outdated;
 use super::site::{CLIENTS, RUN, Site, TIMEOUT};
 use super::successors::Succession;
 use super::undone::{Change, change_at_recovered_node, start_clean_at_recovered_node};
@@ -108,13 +109,18 @@ pub(super) fn recover(site: &mut Site<'_>) -> io::Result<()> {
     }
     let is_planted = site.setup.is("plant", "dropped-retained");
     let diverged = if site.step.is("old", "diverged") { site.without_fault(Diverged::create)? } else { None };
-    let lost = match &diverged {
-        Some(diverged) => diverged.nodes.clone(),
-        None => site.draw_members(site.members.len() / 2 + 1),
+    let outdated = if site.step.is("old", "outdated") { site.without_fault(Outdated::create)? } else { None };
+    let lost = match (&diverged, &outdated) {
+        (Some(diverged), _) => diverged.nodes.clone(),
+        (_, Some(outdated)) => outdated.lost.to_vec(),
+        _ => site.draw_members(site.members.len() / 2 + 1),
     };
     let failed = lose(site, &lost)?;
     site.until_dead(lost.len())?;
     let is_automatic = site.setup.is("balancers", "bifromq");
+    if let Some(outdated) = &outdated {
+        outdated.start(site, is_automatic)?;
+    }
     if !is_automatic && site.attempt(&["recover", "--yes"])?.is_empty() && !site.step.is("how", "once") {
         site.run(&["recover", "--yes"])?;
     }
@@ -135,6 +141,9 @@ pub(super) fn recover(site: &mut Site<'_>) -> io::Result<()> {
     }
     let loss = Loss::of_reports(&reports, failed, |millis| site.load.time_of(millis));
     end_rollback(site, loss.clone(), "`hermod recover` has succeeded")?;
+    if let Some(outdated) = outdated {
+        outdated.check(site)?;
+    }
     // Only the route store has users, tokens, bans and quotas.
     reports.retain(|report| report["store"] == "dist");
     let undone = Loss::of_reports(&reports, failed, |millis| site.load.time_of(millis)).sessions;
