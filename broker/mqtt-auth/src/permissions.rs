@@ -461,10 +461,12 @@ impl Compiled {
             if pattern.covers(filter) {
                 return *allow;
             }
-            // The client may keep the part of the filter to which it could still subscribe.
+            // The client may keep the part of the filter to which it could still subscribe. A part that an earlier rule
+            // denies delivers nothing anyway.
             if let Pattern::Filter(part) = pattern
                 && *allow
                 && pattern.overlaps(filter)
+                && self.may_receive_all(part).0 != Subscribing::Denied
                 && SubscriptionFilter::parse(part).is_ok_and(|part| is_denied(&in_same_group(part)))
             {
                 return self.subscribe.is_some();

@@ -120,12 +120,14 @@ fn an_exact_rule_applies_to_one_filter_and_not_to_those_within_it() {
 #[test]
 fn a_subscription_is_revoked_only_if_the_rules_for_receiving_would_not_stop_it() {
     let exact = "rules: [{deny: subscribe, topics: 'a/#', exact: true}, {allow: all, topics: '#'}]";
+    let halves = "rules: [{allow: all, topics: [a/x, a/y]}]";
     for (standing, cluster, expected) in [
         (Standing::Listed(Rights::Node), Some(exact), [true, true]),
         (own(&json!([{ "permission": "deny", "topic": "a/x", "qos": 1 }])), None, [false, true]),
         (own(&json!([{ "permission": "deny", "topic": "a/#" }])), None, [false, false]),
         (own(&json!({ "sub": ["a/x"] })), None, [false, false]),
         (Standing::Listed(Rights::Node), Some("rules: [{allow: all, topics: a/x}]"), [false, false]),
+        (own(&json!([{ "permission": "deny", "topic": "a/y" }])), Some(halves), [false, false]),
         (Standing::Unknown, None, [false, false]),
     ] {
         let may = open(standing, cluster, None).permissions(&principal(Some("ann"), "c"));
