@@ -291,6 +291,7 @@ pub(super) static KINDS: &[Kind] = &[
                 "overtaken-subscribe",
                 "abandoned-subscribe",
                 "replaced-filter",
+                "narrowed-rules",
             ],
         )],
     ),

@@ -276,6 +276,9 @@ pub(super) fn deny_subscription(site: &mut Site<'_>) -> io::Result<()> {
     if site.step.is("by", "rewritten-file") {
         return site.without_fault(super::unfinished_files::rewrite);
     }
+    if site.step.is("by", "narrowed-rules") {
+        return site.without_fault(narrow_rules);
+    }
     if site.step.is("by", "rules-before-restore") {
         site.without_fault(restore_denied_queue)?;
         return site.without_fault(restore_denied_subscription);
@@ -310,6 +313,30 @@ pub(super) fn deny_subscription(site: &mut Site<'_>) -> io::Result<()> {
         site.insist(&["tenant", "delete", &tenant, "--yes"])?;
         require_nothing(site, reader, "a session that has lost its subscription")
     })
+}
+
+/// Replaces the rule that allows a wide subscription by one for each half, of which an earlier rule denies one. The
+/// session must keep the messages of the other half.
+fn narrow_rules(site: &mut Site<'_>) -> io::Result<()> {
+    let (tenant, node) = (site.fresh_name(), site.draw_working()?);
+    let mqtt = site.cluster.mqtt(node);
+    add_user(site, &tenant)?;
+    let mut client = connect(site, mqtt, &tenant, Connect::persistent(Level::V5, "offline"))?;
+    subscribe(&mut client, "+")?;
+    client.disconnect()?;
+    publish(site, &tenant, "queued")?;
+    let rule = |permission: &str, topic: &str| json!({"permission": permission, "action": "subscribe", "topic": topic});
+    let by_qos = json!({"permission": "deny", "action": "subscribe", "topic": "other", "qos": 2});
+    let acl = json!([by_qos, rule("deny", "half"), rule("allow", "secret"), rule("allow", "half"), rule("deny", "#")]);
+    ask(site, format!("POST /api/v1/users/import?tenant={tenant}"), json!([{"name": "offline", "acl": acl}]))?;
+    site.pass(SPREADS)?;
+    let name = format!("{tenant}/offline");
+    let resume = Connect { login: Some((&name, PASSWORD)), ..Connect::persistent(Level::V5, "offline") };
+    let mut client = Client::connect(mqtt, &resume)?;
+    if let Err(error) = site.beside_clients(TIMEOUT, move || client.message())? {
+        site.load.report(Breach::Lost, format!("narrower rules have removed a message that they allow: {error}"));
+    }
+    site.insist(&["tenant", "delete", &tenant, "--yes"])
 }
 
 /// Denies these users a subscription to `secret`, but not the messages of that topic.
