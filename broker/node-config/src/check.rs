@@ -6,7 +6,7 @@ use crate::{
     Cluster, Listener, NodeConfig, Providers, ProxyProtocolMode, Source, Sources, SslConfig, Violation, Warning,
 };
 use base_kv_api::Durability;
-use mqtt_auth::{Anonymous, Registry};
+use mqtt_auth::{Anonymous, ProviderSpec, Registry};
 use mqtt_transport::ClientAuth;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -27,6 +27,7 @@ pub(crate) fn check(
     check.ports();
     check.anonymous();
     check.auth_files();
+    check.second_factor();
     check.log_level();
     check.weak_choices();
 }
@@ -231,6 +232,25 @@ impl Check<'_> {
         for listener in enabled(self.config) {
             let (path, auth) = (format!("{}.auth", listener.path()), &listener.auth);
             self.access(&path, &auth.providers, auth.users_file.as_deref(), auth.acl_file.as_deref());
+        }
+    }
+
+    /// Warns of listeners at which `certificate: {password: true}` accepts a password alone.
+    fn second_factor(&mut self) {
+        let is_second_factor = |spec: &ProviderSpec| {
+            let password = &spec.options["password"];
+            spec.name == "certificate"
+                && (*password == true || password.as_str().is_some_and(|it| it.eq_ignore_ascii_case("true")))
+        };
+        for listener in enabled(self.config).filter(|listener| !listener.hosts.is_loopback()) {
+            let providers =
+                if listener.auth.has_users() { &listener.auth.providers } else { &self.config.auth.providers };
+            let is_required = listener.kind.is_tls() && listener.ssl.client_auth == ClientAuth::Require;
+            if !is_required && providers.0.iter().any(is_second_factor) {
+                let message = "clients of this listener can log in with a password alone, in spite of `certificate: \
+                    {password: true}`; use TLS with `clientAuth: REQUIRED`, or give the listener its own `auth`";
+                self.warn(&listener.path(), message);
+            }
         }
     }
 

@@ -94,3 +94,15 @@ fn an_open_listener_needs_users_or_an_explicit_yes() {
     assert_eq!(loaded.warnings[0].key, "mqttServiceConfig.server.listeners.lan.allowAnonymous");
     assert!(refusal("{ lan: { port: 1884, allowAnonymous: false } }")[0].1.contains("no client could connect"));
 }
+
+#[test]
+fn a_listener_at_which_a_password_needs_no_certificate_is_reported() {
+    let warns = |host: &str, providers: &str| {
+        let listeners = format!("{{ wan: {{ host: {host}, port: 1884, auth: {{ providers: {providers} }} }} }}");
+        let warnings = load_all(&listeners, &[], &[]).unwrap().warnings;
+        warnings.iter().any(|it| it.key.ends_with("listeners.wan") && it.message.contains("a password alone"))
+    };
+    assert!(warns("0.0.0.0", "[certificate: {password: true}, clusterUsers]"));
+    assert!(!warns("127.0.0.1", "[certificate: {password: true}, clusterUsers]"));
+    assert!(!warns("0.0.0.0", "[certificate, clusterUsers]"), "either one is meant to be enough");
+}
