@@ -161,6 +161,17 @@ fn decision(left: Rank, ours: Side, theirs: Side, smaller: bool) -> LineageDecis
     }
 }
 
+/// Applies the `precedence` of this cluster to a decision. A cluster that has it keeps serving, and keeps its settings.
+fn with_precedence(decision: LineageDecision, ours: Rank, theirs: Rank, precedence: Ordering) -> LineageDecision {
+    match (decision, precedence) {
+        (LineageDecision::Wait { .. }, Ordering::Greater | Ordering::Less) => {}
+        (LineageDecision::GiveWay, Ordering::Greater) if ours == Rank::Metadata => {}
+        (LineageDecision::GoOn, Ordering::Less) if theirs == Rank::Metadata => {}
+        _ => return decision,
+    }
+    LineageDecision::Wait { here: precedence.is_lt() }
+}
+
 /// Reason why a node archives its replicas.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Cause {
@@ -198,7 +209,7 @@ impl super::Host {
         self.meet_ranked(other, Ordering::Equal, false).await
     }
 
-    /// Like [`Self::meet`]. If both clusters have data, the one with the higher `precedence` keeps serving until an
+    /// Like [`Self::meet`]. Unless it is empty, the cluster with the higher `precedence` keeps serving until an
     /// operator chooses. [`Ordering::Greater`] means this one. With `keeps_metadata`, this cluster also waits for an
     /// operator if it has only metadata, and the other one has data.
     ///
@@ -243,7 +254,7 @@ impl super::Host {
             }
             Ok(Met::Waits { here })
         };
-        match decision(left, ours, theirs, smaller) {
+        match with_precedence(decision(left, ours, theirs, smaller), ours.rank, theirs.rank, precedence) {
             LineageDecision::GoOn => Ok(Met::GoesOn),
             LineageDecision::GiveWay if keeps_metadata && ours.rank == Rank::Metadata => wait(true),
             LineageDecision::GiveWay => {
@@ -255,7 +266,7 @@ impl super::Host {
                 inner.leave(pairs, other, at_most, Cause::Outranked).await.map(|_| Met::GaveWay)
             }
             LineageDecision::Follow => inner.leave(pairs, other, left, Cause::Operator).await.map(|_| Met::Archived),
-            LineageDecision::Wait { here } => wait(if precedence.is_eq() { here } else { precedence.is_lt() }),
+            LineageDecision::Wait { here } => wait(here),
         }
     }
 
@@ -628,6 +639,22 @@ mod tests {
         for rank in [Metadata, Data] {
             assert_eq!(both(side(rank), side(rank)), [Wait { here: false }, Wait { here: true }]);
         }
+    }
+
+    #[test]
+    fn the_cluster_with_precedence_gives_way_only_if_it_is_empty() {
+        let both = |first, second| {
+            let [ahead, behind] = both(side(first), side(second));
+            [
+                with_precedence(ahead, first, second, Ordering::Greater),
+                with_precedence(behind, second, first, Ordering::Less),
+            ]
+        };
+        for (first, second) in [(Metadata, Metadata), (Metadata, Data), (Data, Data)] {
+            assert_eq!(both(first, second), [Wait { here: false }, Wait { here: true }]);
+        }
+        assert_eq!(both(Data, Metadata), [GoOn, GiveWay]);
+        assert_eq!(both(Nothing, Data), [GiveWay, GoOn]);
     }
 
     #[test]
