@@ -69,6 +69,7 @@ impl Problem {
                 "If they don't merge within seconds, run `hermod archive create` on a node of the cluster whose data is \
                  to be archived"
                     .into(),
+                "If the other cluster is gone or only its standby is left, wipe or evict its nodes".into(),
             ],
             ProblemKind::NotFound { .. } => {
                 vec!["Start the nodes that are down".into(), format!("If their data is lost, {RECOVER}")]

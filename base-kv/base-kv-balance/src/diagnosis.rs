@@ -158,6 +158,11 @@ pub fn diagnose(landscape: &Landscape, wanted: u32) -> Diagnosis {
         let missing = siblings(part.range.id).filter(is_missing);
         problems.extend(missing.map(|id| Problem { kind: ProblemKind::NotFound { id }, range: None }));
     }
+    // The outage of another cluster does not affect this one, and a recovery is no remedy for it.
+    let is_abandoned = |range: &mut RangeHealth| range.leader.is_none() && is_foreign(landscape, range.range);
+    for abandoned in ranges.extract_if(.., is_abandoned) {
+        problems.retain(|it| it.range != Some(abandoned.range) || matches!(it.kind, ProblemKind::TwoLineages { .. }));
+    }
     if ranges.is_empty() {
         problems.push(Problem { kind: ProblemKind::NotMade { why: not_made(landscape) }, range: None });
     }
@@ -189,6 +194,12 @@ fn best_views(landscape: &Landscape) -> Vec<&ReplicaView> {
         }
     }
     best.into_values().map(|(_, _, view)| view).collect()
+}
+
+/// Returns whether a range belongs to another cluster than the replicas on this node.
+fn is_foreign(landscape: &Landscape, range: RangeId) -> bool {
+    let own = || landscape.nodes.get(&landscape.me).into_iter().flat_map(|me| &me.replicas);
+    own().any(|it| !it.voters.is_empty()) && !own().any(|it| it.range.is_same_cluster(range))
 }
 
 /// Returns whether a range belongs to a second cluster of which no node will return.

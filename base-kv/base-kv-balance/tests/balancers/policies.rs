@@ -1197,7 +1197,10 @@ fn what_is_wrong_is_told_with_its_cause() {
 fn another_cluster_is_no_problem_once_its_nodes_are_evicted() {
     let mut both = with_range(range(2, &[1], &[]), RangeId { lineage: 3, ..RANGE }, &[2], &[]);
     node(&mut both, 2).liveness = Liveness::Dead(seconds(700));
-    assert_eq!(diagnose(&both, 1).ranges.len(), 2, "it may have the data that operators miss");
+    let found = diagnose(&both, 1);
+    let is_reported = matches!(found.problems[..], [ref only] if matches!(only.kind, ProblemKind::TwoLineages { .. }));
+    assert!(is_reported, "it may have the data that operators miss: {found:?}");
+    assert_eq!(found.ranges.iter().map(|it| it.range).collect::<Vec<_>>(), [RANGE], "this cluster is available");
     node(&mut both, 2).liveness = Liveness::Removed(seconds(700));
     assert_eq!(diagnose(&both, 1).problems, []);
 }

@@ -83,7 +83,14 @@ impl Control {
                     || survey.members.iter().any(|member| member.node == node && member.answer == Answer::Unreachable)
             })
         };
-        let is_lost = |name: &str| landscape.nodes.values().filter(|it| it.region_name() == Some(name)).all(is_silent);
+        // A region that was wiped may have formed another cluster.
+        let is_foreign = |node: &NodeView| {
+            !node.replicas.is_empty() && !node.replicas.iter().any(|it| it.range.is_same_cluster(survey.range))
+        };
+        let is_lost = |name: &str| {
+            let mut nodes = landscape.nodes.values().filter(|it| it.region_name() == Some(name));
+            nodes.all(|node| is_silent(node) || is_foreign(node))
+        };
         let promote = format!("run `hermod region promote {}`", shell(survivor.region_name()?));
         if survivor.region == RegionState::Standby && is_lost(&active) {
             return Some(format!("only a standby region is left; if the active one is gone, {promote}"));
