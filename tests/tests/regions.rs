@@ -352,6 +352,84 @@ fn a_region_without_replicas_is_guided_through_a_second_failover() -> io::Result
     Ok(())
 }
 
+/// Starts a cluster with one active node and one standby node.
+fn with_one_standby<'n>(net: &'n Net, directory: &Path) -> io::Result<Cluster<'n>> {
+    let mut cluster = with_one_node(net, directory)?;
+    until_says(&cluster, 0, "region switch east", true, "region east: active")?;
+    until_says(&cluster, 0, "ban add client intruder", true, "")?;
+    launch(&mut cluster, 1, "region=west")?;
+    until_says(&cluster, 1, "status", true, " s behind")?;
+    Ok(cluster)
+}
+
+/// Wipes east, lets it form a new cluster with a retained message, and starts west with its old data.
+fn meet_wiped_east(cluster: &mut Cluster<'_>) -> io::Result<()> {
+    cluster.kill(1)?;
+    cluster.wipe(0)?;
+    cluster.change_arguments(vec!["-DclusterConfig.labels=region=east".to_owned()]);
+    cluster.launch_with_seeds(0, &[0])?;
+    wait_until("east serves", LIMIT, || Ok(cluster.unready(0).is_none()))?;
+    let mut client = Client::connect(cluster.mqtt(0), &Connect::clean(Level::V5, "meter"))?;
+    assert!(client.publish("meter", "42", 1, true)? < 0x80);
+    launch(cluster, 1, "region=west")
+}
+
+#[test]
+fn a_promoted_region_keeps_its_bans_when_it_meets_the_wiped_one() -> io::Result<()> {
+    let (net, scratch) = (Net::loopback(2), TempDir::new()?);
+    let mut cluster = with_one_standby(&net, scratch.path())?;
+    cluster.kill(0)?;
+    until_says(&cluster, 1, "region promote west --yes", true, "")?;
+    meet_wiped_east(&mut cluster)?;
+    wait_until("east waits for the operator", LIMIT, || {
+        assert!(Client::connect(cluster.mqtt(1), &Connect::clean(Level::V5, "intruder")).is_err());
+        Ok(cluster.unready(0).is_some_and(|why| why.contains("hermod archive create")))
+    })?;
+    wait_until("west serves", LIMIT, || Ok(cluster.unready(1).is_none()))?;
+    until_says(&cluster, 1, "ban list", true, "intruder")
+}
+
+#[test]
+fn an_old_standby_node_is_not_recovered_beside_the_cluster_that_has_replaced_its_own() -> io::Result<()> {
+    let (net, scratch) = (Net::loopback(2), TempDir::new()?);
+    let mut cluster = with_one_standby(&net, scratch.path())?;
+    cluster.kill(0)?;
+    meet_wiped_east(&mut cluster)?;
+    until_says(&cluster, 1, "status", false, "another cluster")?;
+    until_says(&cluster, 0, "status", false, "another cluster")?;
+    let (_, status) = cluster.run(0, &["status"])?;
+    assert!(!status.contains("Unavailable") && !status.contains("hermod recover"), "{status}");
+    let (code, why) = cluster.run(1, &["recover", "--yes"])?;
+    assert!(code != Some(0) && why.contains("only a standby region is left"), "{why}");
+    Ok(())
+}
+
+#[test]
+fn a_partial_restore_warns_that_it_skips_what_a_promotion_has_lost() -> io::Result<()> {
+    let (net, scratch) = (Net::loopback(2), TempDir::new()?);
+    let mut cluster = with_one_standby(&net, scratch.path())?;
+    let mut client = Client::connect(cluster.mqtt(0), &Connect::persistent(Level::V5, "pump"))?;
+    client.subscribe("orders", 1)?;
+    client.disconnect()?;
+    wait_until("the standby has the session", LIMIT, || Ok(cluster.run(1, &["client", "pump"])?.0 == Some(0)))?;
+    cluster.kill(1)?;
+    assert_eq!(cluster.ask(0, "POST /api/v1/publish", r#"{"topic": "orders", "payload": "late", "qos": 1}"#)?.0, 200);
+    let file = scratch.path().join("east.backup").display().to_string();
+    until_says(&cluster, 0, &format!("backup create {file}"), true, "")?;
+    cluster.kill(0)?;
+    launch(&mut cluster, 1, "region=west")?;
+    until_says(&cluster, 1, "region promote west --yes", true, "")?;
+    let restore = ["restore", &file, "--only", "sessions"];
+    let (code, text) = cluster.run(1, &restore)?;
+    assert!(code == Some(0) && text.contains("may have lost queued messages"), "{text}");
+    // The advice works.
+    drop(Client::connect(cluster.mqtt(1), &Connect::clean(Level::V5, "pump"))?);
+    until_says(&cluster, 1, "client pump", false, "")?;
+    until_says(&cluster, 1, &restore.join(" "), true, "")?;
+    assert_eq!(Client::connect(cluster.mqtt(1), &Connect::persistent(Level::V5, "pump"))?.message()?.payload, "late");
+    Ok(())
+}
+
 #[test]
 fn a_node_that_missed_two_promotions_does_not_import_its_archived_sessions() -> io::Result<()> {
     let (net, scratch) = (Net::loopback(3), TempDir::new()?);

@@ -107,10 +107,14 @@ impl Progress {
 
     /// Returns whether the restore includes the stream with this name in the backup.
     fn selects_stream(&self, tenant: &TenantId, name: &str) -> bool {
+        let selects = |part: &str| part == "streams" || part.strip_prefix("streams:").is_some_and(|it| fits(it, name));
+        self.is_whole() || self.tenant() == tenant.as_str() && self.selects(selects)
+    }
+
+    /// Returns whether the restore includes everything of its tenant, or a part that `fits`.
+    fn selects(&self, fits: impl Fn(&str) -> bool) -> bool {
         let parts = || self.wanted.only.iter().filter(|part| !part.starts_with("tenant:"));
-        let selects =
-            |part: &String| part == "streams" || part.strip_prefix("streams:").is_some_and(|it| fits(it, name));
-        self.is_whole() || self.tenant() == tenant.as_str() && (parts().next().is_none() || parts().any(selects))
+        parts().next().is_none() || parts().any(|part| fits(part))
     }
 
     /// Returns the name of the shared setting with this restore.
@@ -340,9 +344,21 @@ impl Backups {
         let run = if goes_on { progress.run.clone() } else { fresh };
         let reused = self.reused(&progress, &deletions);
         let warnings = reused.iter().map(|tenant| warn_of_reuse(tenant, &progress.wanted.backup));
-        let warning = warnings.reduce(|all, next| format!("{all}; {next}"));
+        let warning = warnings.chain(self.warn_of_rollback(&progress)).reduce(|all, next| format!("{all}; {next}"));
         self.note_restore(Progress { run: run.clone(), deletions: Some(deletions), reused, ..progress }).await?;
         Ok(Restore { run, goes_on, warning })
+    }
+
+    /// Returns a warning if a partial restore skips messages that a later recovery or promotion may have lost.
+    fn warn_of_rollback(&self, progress: &Progress) -> Option<String> {
+        let mut rollbacks = self.node.inbox.lineages().into_iter().filter_map(|range| range.rolled_back_at());
+        let is_older = rollbacks.any(|at| at.0 >= progress.wanted.at_millis);
+        (is_older && !progress.is_whole() && progress.selects(|part| part.split(':').next() == Some("sessions"))).then(|| {
+            "a recovery or promotion after this backup may have lost queued messages, and sessions that have survived \
+             it get none from the backup. To restore the queue of such a session, let its client receive its waiting \
+             messages, run `hermod client ID --end-session`, and repeat the restore"
+                .to_owned()
+        })
     }
 
     /// Gives a new partial restore a slot that no running restore of its tenant has.
