@@ -20,7 +20,8 @@ const GIVE_UP_AFTER: Duration = Duration::from_secs(10);
 const SETTLES_WITHIN: Duration = Duration::from_secs(60);
 
 pub(super) const FIND_REPLICAS: &str = "start a node that has them. If all are lost for good, `hermod recover --force` lets \
-                                        ranges of the sessions begin empty; then promote again";
+                                        ranges of the sessions begin empty; then promote again, and import any archives that \
+                                        `hermod archive list` shows on the nodes of this region";
 
 pub(super) fn is_active(name: &str) -> AskError {
     AskError::conflict(format!("{name} is the active region already; `hermod status` shows whether it works"))
