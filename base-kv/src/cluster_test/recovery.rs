@@ -759,7 +759,7 @@ async fn a_stale_voter_promises_to_a_survivor_that_it_has_not_heard_of_until_tha
     until("the promise is withdrawn", || cluster.view(stale).fault.is_none()).await;
     recover(&cluster, 3).await;
     soon(cluster.range(3).ready()).await;
-    assert_eq!(sorted(&cluster.range(3)), (0..100).collect::<Vec<_>>());
+    assert_eq!(sorted(cluster.range(3)), (0..100).collect::<Vec<_>>());
     cluster.shutdown().await;
 }
 
