@@ -98,6 +98,16 @@ fn a_node_under_systemd_ends_when_it_loses_a_task() -> io::Result<()> {
 /// The container runtime then restarts it.
 #[test]
 fn a_node_that_is_the_first_process_of_a_container_ends_when_it_loses_a_task() -> io::Result<()> {
+    lose_task_in_container("")
+}
+
+#[test]
+fn a_node_behind_the_init_process_of_a_container_ends_when_it_loses_a_task() -> io::Result<()> {
+    lose_task_in_container(r#"sh -c '"$@"; exit $?' init"#)
+}
+
+/// `init` is the command that starts the node in its PID namespace, if any.
+fn lose_task_in_container(init: &str) -> io::Result<()> {
     const CONTAINER: [&str; 3] = ["--pid", "--fork", "--kill-child"];
     if !Command::new("unshare").args(CONTAINER).arg("true").status().is_ok_and(|status| status.success()) {
         skipped::because("it needs a PID namespace, and so root");
@@ -105,7 +115,10 @@ fn a_node_that_is_the_first_process_of_a_container_ends_when_it_loses_a_task() -
     }
     let panics = TempDir::new()?;
     let program = panics.path().join("container");
-    fs::write(&program, format!("#!/bin/sh\nexec unshare {} {} \"$@\"\n", CONTAINER.join(" "), hermod()?.display()))?;
+    fs::write(
+        &program,
+        format!("#!/bin/sh\nexec unshare {} {init} {} \"$@\"\n", CONTAINER.join(" "), hermod()?.display()),
+    )?;
     fs::set_permissions(&program, fs::Permissions::from_mode(0o755))?;
     let environment = vec![(INJECTED.to_owned(), panics.path().display().to_string())];
     let mut node = Node::start(NodeSetup { environment, program: Some(program), ..NodeSetup::default() })?;

@@ -108,7 +108,8 @@ pub fn run(args: &StartArgs) -> Result<(), CliError> {
 /// Returns whether the process exits after a failure, so that its supervisor can act. Otherwise it keeps running, and
 /// `/health` shows the cause. A container runtime ignores exit codes, so it would restart an excluded node too.
 fn exits(kind: FailureKind) -> bool {
-    let is_container = std::process::id() == 1;
+    // With `docker run --init`, the first process only waits for this one.
+    let is_container = std::process::id() == 1 || std::os::unix::process::parent_id() == 1;
     std::env::var_os("NOTIFY_SOCKET").is_some() || is_container && kind == FailureKind::Internal
 }
 
