@@ -352,6 +352,19 @@ fn a_region_without_replicas_is_guided_through_a_second_failover() -> io::Result
     Ok(())
 }
 
+#[test]
+fn a_region_that_has_joined_before_the_first_switch_becomes_a_standby() -> io::Result<()> {
+    let (net, scratch) = (Net::loopback(2), TempDir::new()?);
+    let mut cluster = with_one_node(&net, scratch.path())?;
+    launch(&mut cluster, 1, "region=west")?;
+    cluster.wait_whole(LIMIT)?;
+    until_says(&cluster, 0, "region switch east", true, "region west: standby")?;
+    cluster.kill(1)?;
+    let mut client = Client::connect(cluster.mqtt(0), &Connect::persistent(Level::V5, "meter"))?;
+    assert!(client.publish("meter", "42", 1, true)? < 0x80, "west has no vote");
+    Ok(())
+}
+
 /// Starts a cluster with one active node and one standby node.
 fn with_one_standby<'n>(net: &'n Net, directory: &Path) -> io::Result<Cluster<'n>> {
     let mut cluster = with_one_node(net, directory)?;
