@@ -17,6 +17,7 @@ use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -68,10 +69,10 @@ impl Handovers {
     }
 
     /// Returns the regions to wait for, or `None` if they are not known yet. A region that is far behind is left out,
-    /// because its outage must not stop shared subscriptions.
-    fn awaited(&self) -> Option<BTreeSet<String>> {
+    /// because its outage must not stop shared subscriptions. With a lag limit, it stops the cluster anyway.
+    fn awaited(&self, has_limit: bool) -> Option<BTreeSet<String>> {
         let known = self.complete_before.lock();
-        let recent = known.as_ref()?.iter().filter(|(_, time)| time.elapsed() <= LAG_MAX);
+        let recent = known.as_ref()?.iter().filter(|(_, time)| has_limit || time.elapsed() <= LAG_MAX);
         Some(recent.map(|(region, _)| region.clone()).collect())
     }
 
@@ -94,11 +95,15 @@ impl Agent {
             // Nodes of release 0.3.0 have no record, and would not answer.
             let agent = agent.upgrade().filter(|agent| agent.with_record(Record::is_in_use));
             Box::pin(async move {
-                if let Some(agent) = agent {
-                    drop(timeout(LAG_MAX, agent.handovers.next_round()).await);
-                }
+                let Some(agent) = agent else { return };
+                let mut round = pin!(agent.handovers.next_round());
+                while timeout(LAG_MAX, &mut round).await.is_err() && agent.has_lag_limit() {}
             })
         });
+    }
+
+    fn has_lag_limit(&self) -> bool {
+        self.with_record(|record| record.limit().is_some())
     }
 
     pub(crate) async fn confirm_handovers(&self, site: &impl Site) {
@@ -117,7 +122,7 @@ impl Agent {
 
     /// Returns whether all regions to wait for have confirmed all ranges.
     async fn ask_regions(&self, site: &impl Site, confirmed: &mut BTreeMap<String, BTreeSet<u64>>) -> bool {
-        let Some(regions) = self.handovers.awaited() else { return false };
+        let Some(regions) = self.handovers.awaited(self.has_lag_limit()) else { return false };
         for region in regions {
             let ranges = confirmed.entry(region.clone()).or_default();
             self.ask_region(site, &region, ranges).await;
@@ -170,4 +175,24 @@ impl Agent {
 
 fn has_all_ranges(ranges: &BTreeSet<u64>) -> bool {
     LAYOUT.spread.clone().all(|id| ranges.contains(&id))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_silent_standby_is_awaited_for_a_while_and_under_a_lag_limit_for_ever() {
+        let handovers = Handovers::default();
+        let awaited = || [false, true].map(|has_limit| handovers.awaited(has_limit).map(|regions| regions.len()));
+        assert_eq!(awaited(), [None, None]);
+        let report = |lag| handovers.note_lags([("west", lag)].into_iter());
+        report(None);
+        assert_eq!(awaited(), [Some(1), Some(1)]);
+        sleep(2 * LAG_MAX).await;
+        report(None);
+        assert_eq!(awaited(), [Some(0), Some(1)]);
+        report(Some(Duration::from_secs(1)));
+        assert_eq!(awaited(), [Some(1), Some(1)]);
+    }
 }

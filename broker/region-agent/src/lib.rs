@@ -25,7 +25,8 @@ use std::time::Duration;
 
 /// Time in which a client can connect to another region without causing its will. DNS records have to change first.
 pub const MOVE_SECS: u32 = 600;
-/// Lag above which a standby region counts as a problem, and handovers between session ranges stop waiting for it.
+/// Lag above which a standby region counts as a problem, and handovers between session ranges stop waiting for it
+/// unless there is a lag limit.
 pub const LAG_MAX: Duration = Duration::from_secs(30);
 
 /// Store whose range commits the plan, and whose lineage identifies the cluster.

@@ -87,7 +87,8 @@ const TRY_AGAIN: Duration = Duration::from_millis(250);
 const HOLD_HANDOVERS: Duration = Duration::from_secs(2);
 /// Reason why a backup would miss messages that are between two queues.
 const PASSING_ON: &str = "messages of ended or withdrawn members are still on their way to other members of their shared \
-                          subscriptions; they wait while a disk is full, a range has no quorum or a restore runs";
+                          subscriptions; they wait while a disk is full, a range has no quorum, a restore runs or \
+                          a standby region is behind";
 
 /// Shared settings about backups, and the backups for which this node reads data.
 pub(crate) struct Backups {
