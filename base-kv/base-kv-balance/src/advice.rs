@@ -1,6 +1,7 @@
 //! Describes the problems of a store for operators: the cause, and what to do.
 
 use crate::diagnosis::{Problem, ProblemKind};
+use crate::lineages::is_of_other_cluster;
 use crate::view::{is_alive, is_standby};
 use base_kv_api::balance::{Landscape, Liveness, ReplicaView};
 use base_kv_api::{RangeId, ReplicaId};
@@ -69,7 +70,9 @@ impl Problem {
                 "If they don't merge within seconds, run `hermod archive create` on a node of the cluster whose data is \
                  to be archived"
                     .into(),
-                "If the other cluster is gone or only its standby is left, wipe or evict its nodes".into(),
+                "If only the standby region of the other cluster is left, `hermod region promote` there saves its data. \
+                 To discard a cluster that has no quorum, wipe or evict its nodes"
+                    .into(),
             ],
             ProblemKind::NotFound { .. } => {
                 vec!["Start the nodes that are down".into(), format!("If their data is lost, {RECOVER}")]
@@ -90,8 +93,9 @@ impl fmt::Display for Problem {
 }
 
 /// Returns the region of this node if it is a standby, and no node of the active region answers.
-fn region_to_promote(landscape: &Landscape) -> Option<&str> {
-    let mut running = landscape.nodes.iter().filter(|(_, node)| is_alive(node));
+fn region_to_promote(landscape: &Landscape, range: RangeId) -> Option<&str> {
+    let mut running =
+        landscape.nodes.iter().filter(|(_, node)| is_alive(node) && !is_of_other_cluster(landscape, node, range));
     running.all(|(id, _)| is_standby(landscape, *id)).then(|| landscape.nodes.get(&landscape.me)?.region_name())?
 }
 
@@ -102,7 +106,7 @@ pub(crate) fn way_out(
     missing: &[(ReplicaId, NodeId, String)],
     needed: usize,
 ) -> Vec<String> {
-    if let Some(region) = region_to_promote(landscape) {
+    if let Some(region) = region_to_promote(landscape, range) {
         let check = "Check the nodes of the active region, and the network between the regions";
         return vec![
             check.to_owned(),

@@ -1,8 +1,8 @@
 //! Detects that two clusters created the same range separately.
 
 use crate::view::{current_epoch, is_alive, leaders, replicas};
-use base_kv_api::balance::{Landscape, ReplicaView};
-use base_kv_api::{OtherLineage, ReplicaId};
+use base_kv_api::balance::{Landscape, NodeView, ReplicaView};
+use base_kv_api::{OtherLineage, RangeId, ReplicaId};
 use base_types::NodeId;
 
 /// Returns a range that exists twice, because this node's cluster and another one created it separately before their
@@ -43,4 +43,15 @@ pub fn sees_other_lineage(landscape: &Landscape) -> bool {
             is_alive(node) && other.range.id == mine.range.id && other.range.lineage != mine.range.lineage
         })
     })
+}
+
+/// Returns whether a node belongs to another cluster than `range`. A node without replicas counts as such if a running
+/// node of its region does, because it is about to join that one.
+#[must_use]
+pub fn is_of_other_cluster(landscape: &Landscape, node: &NodeView, range: RangeId) -> bool {
+    let has_only_others = |node: &NodeView| {
+        !node.replicas.is_empty() && !node.replicas.iter().any(|replica| replica.range.is_same_cluster(range))
+    };
+    let mut region = landscape.nodes.values().filter(|it| is_alive(it) && it.region_name() == node.region_name());
+    has_only_others(node) || node.replicas.is_empty() && region.any(has_only_others)
 }

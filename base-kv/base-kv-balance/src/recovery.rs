@@ -4,7 +4,7 @@ use crate::condition_times::ConditionTimes;
 use crate::range_order::RangeOrder;
 use crate::registry::{BalancerKind, StoreSetup};
 use crate::view::{SOON, quorum, sooner};
-use base_kv_api::balance::{Balancer, Command, Decision, Landscape, Liveness, NodeView, RegionState};
+use base_kv_api::balance::{Balancer, Command, Decision, Landscape, Liveness, NodeView, RegionState, ReplicaView};
 use base_kv_api::recovery::{Answer, Member, Recovery as Order, Standing, Survey};
 use base_kv_api::{RangeId, ReplicaId};
 use base_types::NodeId;
@@ -253,6 +253,20 @@ pub(crate) fn hope(landscape: &Landscape, voter: &Member) -> Option<String> {
         (Answer::Here(_), _) => None,
         _ => Some(format!("node {node} answers, but gives no usable answer for its replica")),
     }
+}
+
+/// Returns a node that has reported a longer Raft log by gossip than any member in a survey has, and may return. A survey
+/// can't find such a replica if its node is stopped, or runs release 0.3.0.
+#[must_use]
+pub fn newer_elsewhere(landscape: &Landscape, survey: &Survey) -> Option<NodeId> {
+    let longest = |member: &Member| if let Answer::Here(there) = &member.answer { Some(there.last) } else { None };
+    let longest = survey.members.iter().filter_map(longest).max().filter(|_| !survey.complete)?;
+    let is_newer = |replica: &ReplicaView| {
+        let is_asked = survey.members.iter().any(|member| member.replica == replica.replica);
+        replica.range == survey.range && replica.last > longest && !is_asked
+    };
+    let may_return = |node: &NodeView| matches!(node.liveness, Liveness::Alive | Liveness::Left(_));
+    landscape.nodes.iter().find(|(_, node)| may_return(node) && node.replicas.iter().any(is_newer)).map(|(id, _)| *id)
 }
 
 /// Returns the last known log index of the members that don't answer, as their nodes reported it by gossip.

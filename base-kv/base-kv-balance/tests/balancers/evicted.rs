@@ -3,7 +3,7 @@
 use base_kv_api::balance::{Joined, Landscape, Liveness, NodeView, ReplicaView, Role};
 use base_kv_api::recovery::{Answer, Member, Standing, Survey};
 use base_kv_api::{RangeId, ReplicaId};
-use base_kv_balance::{ProblemKind, diagnose};
+use base_kv_balance::{ProblemKind, diagnose, newer_elsewhere};
 use base_types::{Incarnation, NodeId, NodeRun, WallMs};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -99,4 +99,18 @@ fn a_replica_that_does_not_know_its_voters_yet_waits_for_a_leader() {
     let found = diagnose(&landscape, 3);
     assert!(found.problems.iter().any(|problem| matches!(problem.kind, ProblemKind::NoLeader)), "{found:?}");
     assert!(found.problems.iter().all(|problem| !problem.to_string().contains("hermod recover")), "{found:?}");
+}
+
+#[test]
+fn a_newer_replica_that_the_survey_lacks_counts_until_its_node_is_dead_or_evicted() {
+    let newer = |liveness, last| {
+        let (mut landscape, run) = (landscape(Vec::new()), NodeRun { node: NodeId(4), incarnation: Incarnation(1) });
+        let replicas = vec![ReplicaView { last, ..replica(4) }];
+        landscape.nodes.insert(run.node, NodeView { liveness, known: true, replicas, ..NodeView::unknown(run) });
+        newer_elsewhere(&landscape, &survey()).is_some()
+    };
+    let ago = Duration::from_secs(60);
+    let states = [Liveness::Alive, Liveness::Left(ago), Liveness::Dead(ago), Liveness::Removed(ago)];
+    assert_eq!(states.map(|state| newer(state, (1, 10))), [true, true, false, false]);
+    assert!(!newer(Liveness::Alive, (1, 9)));
 }

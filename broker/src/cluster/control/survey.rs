@@ -8,7 +8,7 @@ use base_kv::ExecuteError;
 use base_kv_api::RangeId;
 use base_kv_api::balance::{Liveness, NodeView, RegionState};
 use base_kv_api::recovery::{Answer, Survey};
-use base_kv_balance::{Problem, ProblemKind};
+use base_kv_balance::{Problem, ProblemKind, is_of_other_cluster, newer_elsewhere};
 use base_rpc::Reach;
 use base_types::{NodeId, shell};
 use hermod_data_path::balancing::SURVEY_EVERY;
@@ -64,7 +64,15 @@ impl Control {
                 member.answer = Answer::Silent(cause);
             }
         }
-        survey.refusal = survey.refusal.take().or_else(|| self.needs_promotion(&survey));
+        let newer = || {
+            newer_elsewhere(&self.landscape(), &survey).map(|node| {
+                format!(
+                    "node {node} has newer data, but this node's replica has never heard of it; start that node if it \
+                     is stopped, and run `hermod recover` there, or evict it to give up its data"
+                )
+            })
+        };
+        survey.refusal = survey.refusal.clone().or_else(|| self.needs_promotion(&survey)).or_else(newer);
         Ok(survey)
     }
 
@@ -84,12 +92,9 @@ impl Control {
             })
         };
         // A region that was wiped may have formed another cluster.
-        let is_foreign = |node: &NodeView| {
-            !node.replicas.is_empty() && !node.replicas.iter().any(|it| it.range.is_same_cluster(survey.range))
-        };
         let is_lost = |name: &str| {
             let mut nodes = landscape.nodes.values().filter(|it| it.region_name() == Some(name));
-            nodes.all(|node| is_silent(node) || is_foreign(node))
+            nodes.all(|node| is_silent(node) || is_of_other_cluster(&landscape, node, survey.range))
         };
         let promote = format!("run `hermod region promote {}`", shell(survivor.region_name()?));
         if survivor.region == RegionState::Standby && is_lost(&active) {
