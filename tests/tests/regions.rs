@@ -375,8 +375,8 @@ fn with_one_standby<'n>(net: &'n Net, directory: &Path) -> io::Result<Cluster<'n
     Ok(cluster)
 }
 
-/// Wipes east, lets it form a new cluster with a retained message, and starts west with its old data.
-fn meet_wiped_east(cluster: &mut Cluster<'_>) -> io::Result<()> {
+/// Kills west, wipes east, and lets it form a new cluster with a retained message.
+fn rebuild_east(cluster: &mut Cluster<'_>) -> io::Result<()> {
     cluster.kill(1)?;
     cluster.wipe(0)?;
     cluster.change_arguments(vec!["-DclusterConfig.labels=region=east".to_owned()]);
@@ -384,7 +384,7 @@ fn meet_wiped_east(cluster: &mut Cluster<'_>) -> io::Result<()> {
     wait_until("east serves", LIMIT, || Ok(cluster.unready(0).is_none()))?;
     let mut client = Client::connect(cluster.mqtt(0), &Connect::clean(Level::V5, "meter"))?;
     assert!(client.publish("meter", "42", 1, true)? < 0x80);
-    launch(cluster, 1, "region=west")
+    Ok(())
 }
 
 #[test]
@@ -393,7 +393,8 @@ fn a_promoted_region_keeps_its_bans_when_it_meets_the_wiped_one() -> io::Result<
     let mut cluster = with_one_standby(&net, scratch.path())?;
     cluster.kill(0)?;
     until_says(&cluster, 1, "region promote west --yes", true, "")?;
-    meet_wiped_east(&mut cluster)?;
+    rebuild_east(&mut cluster)?;
+    launch(&mut cluster, 1, "region=west")?;
     wait_until("east waits for the operator", LIMIT, || {
         assert!(Client::connect(cluster.mqtt(1), &Connect::clean(Level::V5, "intruder")).is_err());
         Ok(cluster.unready(0).is_some_and(|why| why.contains("hermod archive create")))
@@ -403,15 +404,37 @@ fn a_promoted_region_keeps_its_bans_when_it_meets_the_wiped_one() -> io::Result<
 }
 
 #[test]
-fn an_old_standby_node_is_not_recovered_beside_the_cluster_that_has_replaced_its_own() -> io::Result<()> {
+fn an_active_region_keeps_its_bans_when_it_meets_a_rebuilt_one_that_is_active_too() -> io::Result<()> {
     let (net, scratch) = (Net::loopback(2), TempDir::new()?);
     let mut cluster = with_one_standby(&net, scratch.path())?;
+    until_says(&cluster, 0, "region switch west", true, "region west: active")?;
     cluster.kill(0)?;
-    meet_wiped_east(&mut cluster)?;
+    rebuild_east(&mut cluster)?;
+    until_says(&cluster, 0, "region switch east", true, "region east: active")?;
+    launch(&mut cluster, 1, "region=west")?;
+    wait_until("west waits for the operator", LIMIT, || {
+        assert!(Client::connect(cluster.mqtt(1), &Connect::clean(Level::V5, "intruder")).is_err());
+        Ok(cluster.unready(1).is_some_and(|why| why.contains("hermod archive create")))
+    })?;
+    until_says(&cluster, 1, "ban list", true, "intruder")
+}
+
+#[test]
+fn an_old_standby_node_is_not_recovered_beside_the_cluster_that_has_replaced_its_own() -> io::Result<()> {
+    let (net, scratch) = (Net::loopback(3), TempDir::new()?);
+    let mut cluster = with_one_standby(&net, scratch.path())?;
+    cluster.kill(0)?;
+    rebuild_east(&mut cluster)?;
+    launch(&mut cluster, 1, "region=west")?;
     until_says(&cluster, 1, "status", false, "another cluster")?;
+    until_says(&cluster, 1, "status", false, "run `hermod region promote west`")?;
     until_says(&cluster, 0, "status", false, "another cluster")?;
     let (_, status) = cluster.run(0, &["status"])?;
     assert!(!status.contains("Unavailable") && !status.contains("hermod recover"), "{status}");
+    // A node without replicas does not belong to the old active region either.
+    until_says(&cluster, 0, "balancer disable ReplicaCntBalancer", true, "")?;
+    launch(&mut cluster, 2, "region=east")?;
+    until_says(&cluster, 1, "status", false, " n2 ")?;
     let (code, why) = cluster.run(1, &["recover", "--yes"])?;
     assert!(code != Some(0) && why.contains("only a standby region is left"), "{why}");
     Ok(())

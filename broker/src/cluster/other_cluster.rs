@@ -64,7 +64,8 @@ pub(crate) async fn run(status: Arc<Status>, access: Arc<Access>, stop: Cancella
         }
         let leader = status.name_of(other.leader.1);
         let precedence = status.active_region.agent.precedence_over(other.leader.1);
-        match status.host.meet_ranked(&other, precedence, access.has_cluster_rules()).await {
+        let keeps_settings = access.has_cluster_rules() || status.active_region.get().is_some();
+        match status.host.meet_ranked(&other, precedence, keeps_settings).await {
             Ok(Met::GoesOn) => {}
             Ok(Met::GaveWay) => info!(
                 other = leader,
