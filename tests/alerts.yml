@@ -173,6 +173,21 @@ tests:
               summary: Node a recovered the store inbox without its majority
               description: "`hermod recover --report` lists the losses that are possible."
 
+  - name: a range was recovered again
+    interval: 15s
+    input_series:
+      - { series: 'hermod_range_recoveries{store="inbox", instance="a"}', values: "1x120" }
+      - { series: 'hermod_range_last_recovery_timestamp_seconds{store="inbox", instance="a"}', values: "5x60 900x60" }
+    alert_rule_test:
+      - { eval_time: 14m, alertname: HermodRecovered, exp_alerts: [] }
+      - eval_time: 16m
+        alertname: HermodRecovered
+        exp_alerts:
+          - exp_labels: { severity: warning, store: inbox, instance: a }
+            exp_annotations:
+              summary: Node a recovered the store inbox without its majority
+              description: "`hermod recover --report` lists the losses that are possible."
+
   - name: messages expire before a group has read them
     interval: 15s
     input_series:

@@ -76,7 +76,10 @@ groups:
           description: "If another node fails, the store may lose its majority. Check the disk and the network of this node."
 
       - alert: HermodRecovered
-        expr: hermod_range_recoveries > hermod_range_recoveries offset 10m
+        # Recovering a range again changes only the time, which nodes of release 0.3.0 don't report.
+        expr: >-
+          hermod_range_recoveries > hermod_range_recoveries offset 10m
+          or hermod_range_last_recovery_timestamp_seconds > hermod_range_last_recovery_timestamp_seconds offset 10m
         labels: { severity: warning }
         annotations:
           summary: "Node {{ $labels.instance }} recovered the store {{ $labels.store }} without its majority"

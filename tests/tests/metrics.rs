@@ -17,7 +17,7 @@ const MOMENTARY: &str = "commands wait only for moments while the disk keeps up"
 
 /// Metrics that may stay 0 on a healthy node without a cluster, each with the reason. Every other metric must have a
 /// value after [`serve_one_of_each`].
-const ZERO: [(&str, &str); 31] = [
+const ZERO: [(&str, &str); 32] = [
     ("hermod_bridge_lag_seconds", NO_BRIDGE),
     ("hermod_bridge_up", NO_BRIDGE),
     ("hermod_bridge_waiting_messages", NO_BRIDGE),
@@ -32,6 +32,7 @@ const ZERO: [(&str, &str); 31] = [
     ("hermod_problem", "nothing is wrong"),
     ("hermod_queue_full_in_seconds", "no queue fills up"),
     ("hermod_queues_filling", "no queue fills up"),
+    ("hermod_range_last_recovery_timestamp_seconds", NO_CLUSTER),
     ("hermod_range_purged_index", "a range purges its Raft log only after 100,000 entries"),
     ("hermod_range_recoveries", NO_CLUSTER),
     ("hermod_range_stopped", "no replica has stopped"),

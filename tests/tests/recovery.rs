@@ -52,6 +52,11 @@ fn the_last_of_three_goes_on_by_a_command_and_tells_who_may_miss_messages() -> i
         let events = cluster.events(0, "rangeRecovered");
         Ok(STORES.iter().all(|store| events.iter().any(|event| event["store"] == *store)))
     })?;
+    let metrics = cluster.get(0, "/metrics")?.1;
+    assert!(
+        hermod_tests::sample(&metrics, "hermod_range_last_recovery_timestamp_seconds{store=\"inbox\"}") > 0.0,
+        "{metrics}"
+    );
     let mut client = Client::connect(cluster.mqtt(0), &Connect::clean(Level::V5, "new"))?;
     assert_eq!(client.publish("a/b", "after", 1, true)?, 0);
     let archives = cluster.json(0, "/recovery/archives")?["archives"].take();

@@ -175,8 +175,9 @@ impl Status {
         }
         for store in STORES {
             let recoveries = self.recoveries().unwrap_or_default();
-            let count = recoveries.iter().filter(|report| report.store == store).count();
-            out.add(&table::RECOVERIES, &[store], count as f64);
+            let times = recoveries.iter().filter(|report| report.store == store).map(|report| report.at.0);
+            out.add(&table::RECOVERIES, &[store], times.clone().count() as f64);
+            out.add(&table::LAST_RECOVERY, &[store], times.max().unwrap_or(0) as f64 / 1000.0);
         }
         for control in &self.controls {
             let diagnosis = control.diagnosis();

@@ -213,6 +213,8 @@ metrics! {
             running on an older copy of its data and lacks entries that this replica has, otherwise `error`.";
         RECOVERIES ["store"], Gauge, "hermod_range_recoveries", "ranges",
             "Ranges that lost quorum and were recovered from this node's replica (see `hermod recover --report`).";
+        LAST_RECOVERY ["store"], Gauge, "hermod_range_last_recovery_timestamp_seconds", "seconds",
+            "Unix time of the latest recovery among those in hermod_range_recoveries, or 0 if there is none.";
         REGION_LAG ["region"], Gauge, "hermod_region_lag_seconds", "seconds",
             "Replication lag of a standby region, which has every acknowledged write older than this. +Inf if the \
             region has not caught up yet or none of its nodes respond.";
