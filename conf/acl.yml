@@ -15,6 +15,7 @@
 #                 `#` or `/`, or starts with `$` is not substituted: an `allow` rule then allows nothing, and a `deny`
 #                 rule denies everything below that level. ${clientid} and ${username} mean the same as %c and %u.
 #   users         usernames, one or a list; a trailing `*` matches any suffix. Default: all users.
+#                 Put a name in quotes if it contains a comma.
 #   clients       client ids, in the same way. `%u` stands for the username.
 #   anonymous     true: only anonymous clients. false: only authenticated clients. Default: both.
 #   exact         true: only subscriptions to these very filters, not to narrower ones. Use it to deny `#` alone.

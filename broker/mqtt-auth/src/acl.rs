@@ -176,6 +176,8 @@ impl Reader<'_> {
                 self.problem(format!("topic {topic:?}: `%` must be followed by `c` (client id) or `u` (user name)"));
             } else if let Err(error) = TopicFilter::new(plain) {
                 self.problem(format!("topic {topic:?}: {error}"));
+            } else if self.denies && topic.starts_with("eq ") {
+                self.problem(format!("topic {topic:?}: write `exact: true` instead of EMQX's prefix `eq`"));
             } else if topic.starts_with("$share/") || topic.starts_with("$oshare/") {
                 self.problem(format!(
                     "topic {topic:?}: write only the topic filter, without `$share/` or `$oshare/` \
@@ -225,10 +227,15 @@ impl Reader<'_> {
                 Data::Quoted(text) => texts.push(text.clone()),
                 Data::Null | Data::List(_) | Data::Map(_) => texts.push(String::new()),
             }
-            if self.denies {
-                let parts: Vec<_> = texts[first..].iter().flat_map(|text| lines(text, item.is_folded)).collect();
-                texts.extend(parts);
+            // Its author may have taken the lines for a list, and later rules could allow what it should deny (P8).
+            let spans_lines = |text: &&String| text.contains(['\n', '\r']) || item.is_folded && text.contains(' ');
+            if let Some(text) = texts[first..].iter().find(spans_lines).filter(|_| self.denies) {
+                self.problem(format!("{key} {text:?} spans several lines; write a list, [one, two], or a single line"));
             }
+            // The commas may also belong to one name, such as the subject of a certificate.
+            let is_whole = |text: &&str| self.denies && texts.len() > first + 1 && !text.contains(['*', '%']);
+            let whole = item.text().filter(is_whole).map(str::to_owned);
+            texts.extend(whole);
         }
         if texts.is_empty() || texts.iter().any(String::is_empty) {
             self.problem(format!("{key} = {} must be a text or a list of texts", show(value)));
@@ -236,13 +243,6 @@ impl Reader<'_> {
         }
         texts
     }
-}
-
-/// Returns the values that a text of several lines may stand for. A deny rule covers them too, because its author may
-/// have taken the lines for a list, and later rules could then allow what it should deny (P8).
-fn lines(text: &str, is_folded: bool) -> impl Iterator<Item = String> {
-    let parts = text.split(move |c| c == '\n' || c == '\r' || is_folded && c == ' ').map(str::trim);
-    parts.filter(move |part| !part.is_empty() && *part != text.trim_matches(' ')).map(str::to_owned)
 }
 
 /// Formats a YAML value on one line, for an error message.
@@ -313,13 +313,28 @@ mod tests {
     fn a_comma_separates_names_unless_they_are_in_quotes() {
         let rules = Rules::parse("rules:\n- deny: connect\n  clients: [dev-1, 'a, b']\n  users: ann, bob\n").unwrap();
         assert!(!rules.may_connect("dev-1", Some("ann")) && !rules.may_connect("a, b", Some("bob")));
-        assert!(rules.may_connect("a", Some("ann")) && rules.may_connect("dev-1", Some("ann, bob")));
+        assert!(rules.may_connect("a", Some("ann")));
         let rules = Rules::parse("rules:\n- deny: connect\n  clients: dev-1, dev-2\n").unwrap();
         assert!(!rules.may_connect("dev-1", None) && !rules.may_connect("dev-2", None));
         let error = Rules::parse("rules:\n- deny: all\n  topics: a, b\n").unwrap_err().to_string();
         assert!(error.contains("rule 1: topics = a, b must be a list"), "{error}");
         assert!(Rules::parse("rules:\n- deny: publish, subscribe\n  topics: 'a, b'\n").is_ok());
         assert!(Rules::parse("rules:\n- deny: all\n  clients: a,\n  topics: a\n").is_err());
+    }
+
+    #[test]
+    fn a_deny_rule_also_covers_the_whole_of_a_name_with_commas() {
+        const SUBJECT: &str = "CN=sensor-7,O=Example,C=NL";
+        let parse = |rules: &str| Rules::parse(&format!("rules:\n- {rules}")).unwrap();
+        assert!(!parse(&format!("deny: connect\n  users:\n  - {SUBJECT}\n")).may_connect("c", Some(SUBJECT)));
+        let allows = parse("allow: connect\n  users: ann, bob\n- deny: connect\n");
+        assert!(allows.may_connect("c", Some("bob")) && !allows.may_connect("c", Some("ann, bob")));
+    }
+
+    #[test]
+    fn a_deny_rule_with_the_prefix_of_emqx_is_refused() {
+        let error = Rules::parse("rules: [{deny: publish, topics: eq door/open}]").unwrap_err().to_string();
+        assert!(error.contains("`exact: true`"), "{error}");
     }
 
     #[test]
@@ -332,19 +347,18 @@ mod tests {
     }
 
     #[test]
-    fn a_deny_rule_covers_each_line_of_a_text() {
-        for users in ["|\n    ann\n    bob", ">\n    ann\n    bob", ">-\n    ann\n    bob", "ann\n    bob"] {
-            let rules = Rules::parse(&format!("rules:\n- deny: connect\n  users: {users}\n")).unwrap();
-            assert_eq!(["ann", "bob", "eve"].map(|user| rules.may_connect("c", Some(user))), [false, false, true]);
+    fn a_deny_rule_with_a_value_of_several_lines_is_refused() {
+        let parse = |kind, users| Rules::parse(&format!("rules:\n- {kind}: connect\n  users: {users}\n"));
+        for users in
+            ["|\n    - ann\n    - bob", ">\n    ann", ">-\n    ann\n    bob", "ann\n    bob", "\n  - ann\n    - bob"]
+        {
+            assert!(parse("deny", users).unwrap_err().to_string().contains("spans several lines"), "{users:?}");
+            // Release 0.3.0 starts with such a rule, and it allows nothing that it was not meant to.
+            assert!(parse("allow", users).is_ok(), "{users:?}");
         }
-        let rules = Rules::parse("rules:\n- deny: connect\n  users: >-\n    Ann Lee\n").unwrap();
-        assert!(!rules.may_connect("c", Some("Ann Lee")) && rules.may_connect("c", Some("Ann")));
-        let topics = |kind: &str| {
-            let rules = super::RuleList::parse(&format!("rules:\n- {kind}: all\n  topics: |-\n    a\n    b\n"));
-            rules.unwrap().0.remove(0).topics
-        };
-        assert_eq!(topics("deny"), ["a\nb", "a", "b"]);
-        assert_eq!(topics("allow"), ["a\nb"]);
+        for (users, name) in [(">-\n    Ann Lee", "Ann Lee"), ("ann,\n    bob", "bob")] {
+            assert!(!parse("deny", users).unwrap().may_connect("c", Some(name)), "{users:?}");
+        }
     }
 
     #[test]
