@@ -2,7 +2,7 @@
 
 use hermod_tests::lab::{Cluster, ClusterSetup, Net};
 use hermod_tests::wire::{Connect, Level, Will};
-use hermod_tests::{Client, Node, wait_until};
+use hermod_tests::{Client, Node, NodeSetup, wait_until};
 use std::time::Duration;
 use std::{fs, io};
 
@@ -40,6 +40,29 @@ fn rules_of_the_cluster_apply_at_once_survive_a_restart_and_are_explained() -> i
     assert_eq!(pump.publish("other", "x", 1, false)?, 0x87);
     assert!(node.run(&["acl", "clear"])?.0);
     assert!(pump.publish("other", "x", 1, false)? < 0x80);
+    Ok(())
+}
+
+#[test]
+fn denied_messages_do_not_displace_allowed_ones_from_a_queue() -> io::Result<()> {
+    let arguments = vec!["-DtenantSettings.SessionInboxSize=3".to_owned()];
+    let node = Node::start(NodeSetup { arguments, ..NodeSetup::default() })?;
+    let rules = "rules: [{deny: subscribe, topics: news/staff}, {allow: all, topics: 'news/#'}]";
+    fs::write(node.scratch().join("rules.yml"), rules)?;
+    assert!(node.run(&["acl", "set", "rules.yml", "--require-commit"])?.0);
+    let session = Connect::persistent(Level::V5, "phone");
+    let mut phone = Client::connect(node.mqtt(), &session)?;
+    assert_eq!(phone.subscribe("news/#", 1)?, 1);
+    phone.disconnect()?;
+    let mut office = Client::connect(node.mqtt(), &Connect::clean(Level::V5, "office"))?;
+    assert_eq!(office.publish("news/public", "first", 1, false)?, 0);
+    for _ in 0..10 {
+        assert!(office.publish("news/staff", "secret", 1, false)? < 0x80);
+    }
+    assert_eq!(office.publish("news/public", "last", 1, false)?, 0);
+    let mut phone = Client::connect(node.mqtt(), &session)?;
+    assert_eq!(phone.message()?.payload, "first");
+    assert_eq!(phone.message()?.payload, "last");
     Ok(())
 }
 

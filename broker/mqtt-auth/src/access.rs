@@ -122,6 +122,7 @@ pub struct Access {
     cluster_users: ClusterUsers,
     /// Whether rules in force let clients subscribe to more than they may receive.
     has_wide_filters: AtomicBool,
+    filters_queues: AtomicBool,
     generation: Arc<AtomicU64>,
     /// Keeps two reloads from running at once. Contains the error of each invalid file, by its position in a reload.
     reloading: Mutex<BTreeMap<usize, String>>,
@@ -188,6 +189,7 @@ impl Access {
             user_is_client_id: config.user_is_client_id,
             cluster_users: config.cluster_users,
             has_wide_filters: AtomicBool::new(false),
+            filters_queues: AtomicBool::new(false),
             generation: Arc::new(AtomicU64::new(1)),
             reloading: Mutex::default(),
             limiter: Arc::new(Limiter::new(config.limit)),
@@ -202,12 +204,20 @@ impl Access {
         for listener in config.listeners {
             access.add_listener(listener, &setup)?;
         }
-        let is_wide = access.everywhere().any(|access| {
-            access.providers.iter().any(|(name, _)| name == DynamicSecurityFile::NAME)
-                || access.rules.as_ref().is_some_and(|rules| rules.content().accept_wide_filters())
-        });
-        access.has_wide_filters = AtomicBool::new(is_wide);
+        access.rules_in_files().for_each(|rules| access.note_kind(&rules));
         Ok(access)
+    }
+
+    /// Returns the rules of all ACL files and Dynamic Security files, at any listener.
+    fn rules_in_files(&self) -> impl Iterator<Item = Arc<Rules>> {
+        let of_providers = self.all_providers().filter_map(|(_, provider)| provider.rules_for_others());
+        self.all_rules().map(|rules| rules.content()).chain(of_providers)
+    }
+
+    /// Records what rules in use imply for queues. That lasts until a restart, because sessions outlive the rules.
+    fn note_kind(&self, rules: &Rules) {
+        self.has_wide_filters.fetch_or(rules.accept_wide_filters(), Ordering::Relaxed);
+        self.filters_queues.fetch_or(rules.hide_messages(), Ordering::Relaxed);
     }
 
     /// Asks these providers before those of the configuration.
@@ -242,7 +252,12 @@ impl Access {
             "ACL rules depend on usernames, but all clients are anonymous, because nothing authenticates them; add users, \
              or write these rules for client IDs",
         );
-        self.all_providers().filter_map(|(_, provider)| provider.warning()).chain(order).chain(names).collect()
+        let of_providers = self.all_providers().filter_map(|(_, provider)| provider.warning());
+        of_providers
+            .chain(self.rules_in_files().filter_map(|rules| rules.warning()))
+            .chain(order)
+            .chain(names)
+            .collect()
     }
 
     /// Returns whether a login may give clients another tenant than the default one. The answer changes with the first
@@ -268,10 +283,15 @@ impl Access {
     }
 
     /// Returns whether clients may subscribe to more than they may receive, because the rules are files of Mosquitto.
-    /// Then persistent sessions must get only the messages that their clients may receive.
     #[must_use]
     pub fn accepts_wide_filters(&self) -> bool {
         self.has_wide_filters.load(Ordering::Relaxed)
+    }
+
+    /// Returns whether an allowed subscription may match denied messages, which must then be kept out of the queues.
+    #[must_use]
+    pub fn filters_queues(&self) -> bool {
+        self.filters_queues.load(Ordering::Relaxed)
     }
 
     /// Reads all files again. The new users and rules apply to new clients and to connected ones. Blocks on file I/O.
@@ -300,7 +320,7 @@ impl Access {
         });
         let rules = self.all_rules().map(|rules| match rules.reload(force) {
             Ok(old) => {
-                self.has_wide_filters.fetch_or(rules.content().accept_wide_filters(), Ordering::Relaxed);
+                self.note_kind(&rules.content());
                 Ok(old.is_some())
             }
             Err(error) => Err(AccessError::Rules(error)),

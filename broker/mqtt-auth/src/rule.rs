@@ -69,6 +69,14 @@ impl RuleList {
         self.0.iter().any(|rule| !rule.users.is_empty() || has_placeholder(rule))
     }
 
+    /// Returns whether a rule may deny a part of a subscription that a later rule allows. Wildcards don't match the
+    /// first level of a `$` topic.
+    pub(crate) fn denies_parts(&self) -> bool {
+        let denies = |rule: &Rule| !rule.allow && !rule.is_exact && rule.topics.iter().any(|it| !it.starts_with('$'));
+        let reading = self.0.iter().filter(|rule| rule.actions.contains(&Action::Subscribe));
+        reading.skip_while(|rule| !denies(rule)).any(|rule| rule.allow)
+    }
+
     /// Returns whether the first `connect` rule for a client allows, and the number of that rule.
     pub(crate) fn connecting(&self, client: &str, user: Option<&str>) -> Option<(bool, u32)> {
         let mut rules = self.0.iter().zip(1..);

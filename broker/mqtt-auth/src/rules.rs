@@ -135,6 +135,16 @@ impl Rules {
         matches!(self.0, Kind::AclFile(_) | Kind::DynamicSecurity(_))
     }
 
+    /// Returns whether a subscription that the rules allow may match messages that they deny.
+    pub(crate) fn hide_messages(&self) -> bool {
+        self.accept_wide_filters() || matches!(&self.0, Kind::List(rules) if rules.denies_parts())
+    }
+
+    /// Returns a warning about parts of the file that have no effect.
+    pub(crate) fn warning(&self) -> Option<&'static str> {
+        if let Kind::DynamicSecurity(file) = &self.0 { file.warning() } else { None }
+    }
+
     /// Returns whether rules for all clients depend on the user name.
     pub(crate) fn name_users(&self) -> bool {
         match &self.0 {

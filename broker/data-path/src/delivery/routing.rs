@@ -249,11 +249,11 @@ fn record_choice(members: &mut ChosenMembers, picked: Option<&Picked>, subscribe
 }
 
 impl Node {
-    /// Returns whether a persistent session with a matching subscription gets a message. With rules of Mosquitto, a
+    /// Returns whether a persistent session with a matching subscription gets a message. With some rules, a
     /// client may subscribe to more than it may receive, and the other messages must not fill its queue. If the nodes
     /// have different rules, only the client's connection can tell.
     fn may_get(&self, tenant: &TenantId, client: &ClientId, incarnation: u64, message: &Message) -> bool {
-        !self.access.accepts_wide_filters()
+        !self.access.filters_queues()
             || self.access.rules_differ()
             || self.may_receive(tenant, client, incarnation, &message.topic)
     }
@@ -302,7 +302,7 @@ impl Node {
             into.nodes.extend(alive.map(|run| (run.node, BatchTarget::Subscribers)));
         }
         into.inboxes.reserve_exact(into.matches.groups.len() + into.matches.streams.len());
-        if self.access.accepts_wide_filters() {
+        if self.access.filters_queues() {
             into.inboxes.retain(|receiver| self.may_get(tenant, &receiver.client, receiver.incarnation, message));
         }
         if !into.matches.groups.is_empty() {

@@ -490,7 +490,7 @@ impl Shard {
     fn is_filtered_by_publishers(&self, session: &Attached) -> bool {
         let is_group =
             |filter: &SubscriptionFilter| matches!(filter, SubscriptionFilter::Shared(_)) && filter.stream().is_none();
-        self.node.access.accepts_wide_filters() || session.subscriptions.iter().any(|(filter, _)| is_group(filter))
+        self.node.access.filters_queues() || session.subscriptions.iter().any(|(filter, _)| is_group(filter))
     }
 
     /// Sets the routes of a session again, because an earlier connection has begun to remove one, or may have had other

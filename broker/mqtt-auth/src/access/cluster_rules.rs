@@ -42,8 +42,9 @@ pub(super) struct SharedRules<'a> {
 impl Access {
     /// Replaces the rules of the cluster, for all listeners. The caller must then check its connected clients again.
     pub fn set_cluster_rules(&self, rules: ClusterRules) {
-        let is_wide = matches!(&rules, ClusterRules::Valid(rules) if rules.accept_wide_filters());
-        self.has_wide_filters.fetch_or(is_wide, Ordering::Relaxed);
+        if let ClusterRules::Valid(rules) = &rules {
+            self.note_kind(rules);
+        }
         self.cluster_rules.store(Arc::new(rules));
         self.generation.fetch_add(1, Ordering::AcqRel);
     }

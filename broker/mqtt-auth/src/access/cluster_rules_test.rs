@@ -61,7 +61,10 @@ fn a_mosquitto_file_can_be_the_rules_of_the_cluster() {
     assert_eq!(publishes.map(|(name, retain)| may.may_publish(&topic(name), Q1, retain)), [true, true, false, false]);
     assert_eq!(may.may_subscribe(&filter("#"), Q1), Subscribing::Allowed { check_each: true });
     assert_eq!(["a/x", "b", "c"].map(|name| may.may_receive(&topic(name))), [true, true, false]);
-    assert!(access.accepts_wide_filters(), "queues take only the messages that their clients may receive");
+    assert!(
+        access.accepts_wide_filters() && access.filters_queues(),
+        "queues take only the messages that their clients may receive"
+    );
 }
 
 #[test]
@@ -115,6 +118,25 @@ fn an_exact_rule_applies_to_one_filter_and_not_to_those_within_it() {
     assert_eq!(subscribes, [false, true, false, true]);
     let rights = ["a/x", "b/x"].map(|name| (may.may_receive(&topic(name)), may.may_publish(&topic(name), Q1, false)));
     assert_eq!(rights, [(true, false), (true, true)]);
+}
+
+#[test]
+fn queues_are_filtered_if_a_rule_can_deny_a_part_of_an_allowed_subscription() {
+    for (rules, filters) in [
+        ("{deny: subscribe, topics: 'a/staff/#'}, {allow: all, topics: 'a/#'}", true),
+        ("{allow: all, topics: 'a/#'}, {deny: all, topics: '#'}", false),
+        ("{deny: publish, topics: 'a/staff/#'}, {allow: all, topics: 'a/#'}", false),
+        (
+            "{deny: all, topics: '$SYS/#'}, {deny: subscribe, topics: '#', exact: true}, {allow: all, topics: '#'}",
+            false,
+        ),
+    ] {
+        let rules = format!("rules: [{rules}]");
+        for (cluster, file) in [(Some(&*rules), None), (None, Some(&*rules))] {
+            let access = open(Standing::Listed(Rights::Node), cluster, file);
+            assert_eq!((access.filters_queues(), access.accepts_wide_filters()), (filters, false), "{rules}");
+        }
+    }
 }
 
 #[test]

@@ -67,6 +67,7 @@ impl Access {
             user_is_client_id: config.user_is_client_id,
             cluster_users: self.cluster_users.clone(),
             has_wide_filters: AtomicBool::new(false),
+            filters_queues: AtomicBool::new(false),
             generation: Arc::clone(&self.generation),
             reloading: Mutex::default(),
             limiter: Arc::clone(&self.limiter),

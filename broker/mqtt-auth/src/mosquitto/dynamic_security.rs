@@ -6,9 +6,10 @@ use crate::pattern::Pattern;
 use crate::permissions::{Compiled, Entry, FilterEntry, Filters};
 use crate::rule::{mask_inner_placeholders, readings};
 use base_types::TopicFilter;
-use serde::{Deserialize, Deserializer, de::Error};
+use serde::de::{Error, IgnoredAny};
+use serde::{Deserialize, Deserializer};
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::ops::Bound;
 use std::sync::Arc;
 
@@ -23,7 +24,11 @@ struct Content {
     users: BTreeMap<String, User>,
     /// Roles of the clients without a user name.
     anonymous: Vec<Arc<Role>>,
+    has_ignored_parts: bool,
 }
+
+/// Keys of an entry that Hermod doesn't read.
+type OtherKeys = BTreeMap<String, IgnoredAny>;
 
 #[derive(Debug)]
 struct User {
@@ -74,6 +79,8 @@ struct Client {
     iterations: Option<u32>,
     #[serde(default)]
     roles: Vec<RoleName>,
+    #[serde(flatten)]
+    other: OtherKeys,
 }
 
 #[derive(Deserialize)]
@@ -90,6 +97,8 @@ struct Group {
     roles: Vec<RoleName>,
     #[serde(default)]
     clients: Vec<GroupMember>,
+    #[serde(flatten)]
+    other: OtherKeys,
 }
 
 #[derive(Deserialize)]
@@ -106,6 +115,8 @@ struct Role {
     allow_wildcards: bool,
     #[serde(default)]
     acls: Vec<Acl>,
+    #[serde(flatten)]
+    other: OtherKeys,
 }
 
 #[derive(Debug, Deserialize)]
@@ -196,6 +207,28 @@ impl Client {
     }
 }
 
+impl File {
+    /// Describes the first key or name that has no effect. Mosquitto never writes one, so it is a mistake in an edit,
+    /// which may have been meant to restrict a user.
+    fn first_ignored(&self) -> Option<String> {
+        let roles: HashSet<&str> = self.roles.iter().map(|role| role.rolename.as_str()).collect();
+        let users: HashSet<&str> = self.clients.iter().map(|client| client.username.as_str()).collect();
+        let check = |kind: &str, name: &str, keys: &OtherKeys, own: &[RoleName], members: &[GroupMember]| {
+            let key = keys.keys().find(|key| !["textname", "textdescription"].contains(&key.as_str()));
+            let role = own.iter().map(|it| &it.rolename).find(|it| !roles.contains(it.as_str()));
+            let member = members.iter().map(|it| &it.username).find(|it| !users.contains(it.as_str()));
+            let (what, text) = [("key", key), ("role", role), ("client", member)]
+                .into_iter()
+                .find_map(|(what, it)| Some((what, it?)))?;
+            Some(format!("the {kind} {name:?} has the unknown {what} {text:?}"))
+        };
+        let of_clients = self.clients.iter().map(|it| check("client", &it.username, &it.other, &it.roles, &[]));
+        let of_groups = self.groups.iter().map(|it| check("group", &it.groupname, &it.other, &it.roles, &it.clients));
+        let of_roles = self.roles.iter().map(|it| check("role", &it.rolename, &it.other, &[], &[]));
+        of_clients.chain(of_groups).chain(of_roles).flatten().next()
+    }
+}
+
 impl DynamicSecurity {
     /// Parses the file of the plug-in.
     ///
@@ -203,6 +236,9 @@ impl DynamicSecurity {
     /// Returns the first mistake, with its line.
     pub(crate) fn parse(text: &str) -> Result<Self, serde_json::Error> {
         let mut file: File = serde_json::from_str(&with_standard_keys(text))?;
+        let ignored = file.first_ignored().inspect(|ignored| {
+            tracing::warn!("in the Dynamic Security file, {ignored}, which has no effect; correct or remove it");
+        });
         for role in &mut file.roles {
             role.acls.sort_by_key(|acl| Reverse(acl.priority));
         }
@@ -239,7 +275,14 @@ impl DynamicSecurity {
             users.entry(client.username).or_insert(user);
         }
         let anonymous = file.anonymous_group.and_then(|group| of_group.remove(&group)).unwrap_or_default();
-        Ok(Self(Arc::new(Content { default: file.default, users, anonymous })))
+        Ok(Self(Arc::new(Content { default: file.default, users, anonymous, has_ignored_parts: ignored.is_some() })))
+    }
+
+    pub(crate) fn warning(&self) -> Option<&'static str> {
+        self.0.has_ignored_parts.then_some(
+            "the Dynamic Security file has an unknown key, or names a role or client that it doesn't define, so a \
+             restriction may have no effect; the node's log names the entry",
+        )
     }
 
     /// Returns whether a user may log in with this client id.
@@ -461,5 +504,21 @@ mod tests {
             let error = DynamicSecurity::parse(&FILE.replacen(from, to, 1)).unwrap_err().to_string();
             assert!(error.contains(part), "{part}: {error}");
         }
+    }
+
+    #[test]
+    fn a_key_or_name_without_effect_is_reported() {
+        let ignored = |json: &str| serde_json::from_str::<File>(json).unwrap().first_ignored().unwrap_or_default();
+        for (json, expected) in [
+            (r#"{"clients": [{"username": "a", "disable": true}]}"#, r#"client "a" has the unknown key "disable""#),
+            (r#"{"clients": [{"username": "a", "roles": [{"rolename": "r"}]}]}"#, r#"unknown role "r""#),
+            (r#"{"groups": [{"groupname": "g", "clients": [{"username": "a"}]}]}"#, r#"unknown client "a""#),
+            (r#"{"roles": [{"rolename": "r", "acl": []}]}"#, r#"unknown key "acl""#),
+        ] {
+            assert!(ignored(json).ends_with(expected), "{json}: {}", ignored(json));
+            assert!(DynamicSecurity::parse(json).unwrap().warning().is_some());
+        }
+        let written = FILE.replace(r#", {"rolename": "gone"}"#, "");
+        assert_eq!(DynamicSecurity::parse(&written).unwrap().warning(), None);
     }
 }
