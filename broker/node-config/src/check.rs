@@ -242,7 +242,8 @@ impl Check<'_> {
             spec.name == "certificate"
                 && (*password == true || password.as_str().is_some_and(|it| it.eq_ignore_ascii_case("true")))
         };
-        for listener in enabled(self.config).filter(|listener| !listener.hosts.is_loopback()) {
+        let is_reachable = |it: &&Listener| !it.hosts.is_loopback() || it.proxy_protocol.mode != ProxyProtocolMode::Off;
+        for listener in enabled(self.config).filter(is_reachable) {
             let providers =
                 if listener.auth.has_users() { &listener.auth.providers } else { &self.config.auth.providers };
             let is_required = listener.kind.is_tls() && listener.ssl.client_auth == ClientAuth::Require;

@@ -103,6 +103,8 @@ fn a_listener_at_which_a_password_needs_no_certificate_is_reported() {
         warnings.iter().any(|it| it.key.ends_with("listeners.wan") && it.message.contains("a password alone"))
     };
     assert!(warns("0.0.0.0", "[certificate: {password: true}, clusterUsers]"));
+    let proxied = "127.0.0.1, proxyProtocol: { mode: required, trustedAddresses: [127.0.0.1] }";
+    assert!(warns(proxied, "[certificate: {password: true}, clusterUsers]"));
     assert!(!warns("127.0.0.1", "[certificate: {password: true}, clusterUsers]"));
     assert!(!warns("0.0.0.0", "[certificate, clusterUsers]"), "either one is meant to be enough");
 }
