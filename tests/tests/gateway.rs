@@ -160,6 +160,27 @@ fn any_node_subscribes_the_offline_client_of_a_gateway() -> io::Result<()> {
 }
 
 #[test]
+fn a_user_that_only_one_node_has_can_be_subscribed_while_it_is_offline() -> io::Result<()> {
+    let (net, scratch) = (Net::loopback(3), tempfile::tempdir()?);
+    let file = scratch.path().join("cameras.txt");
+    write_users(&file, &["ann"])?;
+    let common = vec!["-Dauth.providers=clusterUsers".to_owned()];
+    let setup = ClusterSetup { arguments: common.clone(), ..ClusterSetup::of(3)? };
+    let mut cluster = Cluster::start(&net, setup, scratch.path(), LIMIT)?;
+    let leader = cluster.wait_leader("inbox", LIMIT)?;
+    let gateway = (leader + 1) % 3;
+    cluster.kill(gateway)?;
+    cluster.change_arguments([common, vec![format!("-Dauth.usersFile={}", file.display())]].concat());
+    cluster.launch(gateway)?;
+    cluster.wait_whole(LIMIT)?;
+    let camera = Connect { login: Some(("ann", PASSWORD)), ..Connect::persistent(Level::V5, "camera") };
+    Client::connect(cluster.mqtt(gateway), &camera)?.disconnect()?;
+    wait_until("the leader knows that the users differ", LIMIT, || {
+        Ok(subscribe_offline(&cluster, leader, "camera", "commands")? == 200)
+    })
+}
+
+#[test]
 fn different_rules_files_do_not_let_an_operator_add_a_subscription_that_all_deny() -> io::Result<()> {
     let (net, scratch) = (Net::loopback(3), tempfile::tempdir()?);
     let mut cluster = Cluster::prepare(&net, ClusterSetup::of(3)?, scratch.path())?;

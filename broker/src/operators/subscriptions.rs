@@ -91,10 +91,10 @@ async fn of_sleeper(
     let is_denied = |rights: &Permissions| {
         options.is_some_and(|options| rights.may_subscribe(&filter, options.qos) == Subscribing::Denied)
     };
-    // If the client may use another node's listener, only its next CONNECT can tell.
-    if !node.access.has_listener_elsewhere()
-        && node.principals(&id, &owner).iter().all(|client| node.access.of_stored(client).iter().all(is_denied))
-    {
+    let rights: Vec<_> = node.principals(&id, &owner).iter().flat_map(|client| node.access.of_stored(client)).collect();
+    // If the client may use another node's listener or users, only its next CONNECT can tell.
+    let is_unknown = node.access.rules_differ() && !rights.iter().any(Permissions::may_connect);
+    if !is_unknown && !node.access.has_listener_elsewhere() && rights.iter().all(is_denied) {
         let denied = "an access rule does not let this client subscribe to the filter".to_owned();
         return Err(NotChanged::Denied { denied });
     }
