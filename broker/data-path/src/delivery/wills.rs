@@ -172,16 +172,16 @@ async fn publish_will(
             return Err(InboxError::Unavailable { cause: Refused::TenantDeleted.to_string() });
         }
     }
-    let is_enabled = tenant.settings().enabled && !node.is_revived(inbox, version.incarnation);
-    let is_allowed = is_enabled && node.may_publish_will(inbox, will).await?;
+    let is_enabled = || tenant.settings().enabled && !node.is_revived(inbox, version.incarnation);
+    let is_allowed = if is_enabled() { Some(node.may_publish_will(inbox, will).await?) } else { None };
     // These waits may have outlasted the range, if its recovery was undone.
     if !node.inbox.has_due_will(inbox, version) {
         return Ok(Outcome::NotDue);
     }
-    if !is_enabled {
+    let Some(is_allowed) = is_allowed.filter(|_| is_enabled()) else {
         debug!(client = %inbox.client, topic = ?will.message.topic.as_str(), "dropped the will of this client, because its tenant is disabled or deleted");
         return drop_will(counters::TENANT_DISABLED).await;
-    }
+    };
     if node.tenants.has_damaged_deletion(&inbox.tenant) {
         return Err(InboxError::Unavailable { cause: "the deletion record of the tenant is damaged".to_owned() });
     }
