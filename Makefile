@@ -29,7 +29,7 @@ package: toolchain ## builds a Debian package and an archive for other Linux sys
 # Cargo alone would start RocksDB late. At the end, one processor would wait for the crates that need it.
 quick: toolchain
 	@test -e target/quick/hermod || { \
-	  echo "The first build takes 6 to 25 minutes on two cores. It begins with RocksDB."; \
+	  echo "The first build takes 8 to 25 minutes on two cores. It begins with RocksDB."; \
 	  cargo build --profile quick -p librocksdb-sys; }
 	cargo build --profile quick -p hermod --bin hermod
 
