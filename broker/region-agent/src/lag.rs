@@ -9,7 +9,7 @@ use crate::{LAYOUT, ROUTES, SESSIONS, STORES};
 use base_kv::RangeSpec;
 use base_kv_api::RangeClient;
 use base_kv_api::balance::{Landscape, Liveness, NodeView, RegionState, ReplicaView};
-use base_region::{CompleteCopy, Division, Fill, Handover, Holding, Member, Part, Phase, Range, Term};
+use base_region::{CompleteCopy, Division, Fill, Handover, Holding, Member, Part, Phase, Range, Record, Term};
 use base_types::NodeId;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
@@ -171,9 +171,12 @@ impl Agent {
                 debug!(%error, "the other nodes don't learn how far this standby node is behind");
             }
             self.collect_progress();
-            let Some(region) = &self.parts.region else { continue };
+            if self.parts.region.is_none() && !self.with_record(Record::is_in_use) {
+                continue;
+            }
             let stores: Vec<Landscape> = STORES.into_iter().filter_map(|store| site.landscape(store)).collect();
-            let own = measures.then(|| self.copy_in(region, &stores).ok()?.lag_millis).flatten();
+            let measured = self.parts.region.as_ref().filter(|_| measures);
+            let own = measured.and_then(|region| self.copy_in(region, &stores).ok()?.lag_millis);
             *self.lags.own.lock() = own.map(|lag| (lag, Instant::now()));
 
             let nodes = stores.iter().take(1).flat_map(|landscape| landscape.nodes.values());
