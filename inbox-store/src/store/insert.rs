@@ -200,6 +200,7 @@ fn send_assigned(
         let (kind, number) = number.map_or((SourceKind::Left, seq), |number| (SourceKind::Given, number));
         ranges.all()[range].insert_from(given, Source { incarnation: giver.incarnation(), kind, number, settled })
     };
+    let target = Arc::clone(&ranges.all()[range]);
     Box::pin(async move {
         let outcomes = queued.await?;
         if outcomes.contains(&InsertOutcome::NoInbox) {
@@ -207,7 +208,12 @@ fn send_assigned(
             return Ok(outcomes);
         }
         if range != home {
+            let group = target.lineage();
             holds.wait().await;
+            // A promotion or recovery may have lost the new copy meanwhile. The caller then queues it again.
+            if target.lineage() != group {
+                return Err(InboxError::Unknown);
+            }
             own.insert(Insert { receivers: Vec::new(), ..insert }).await?;
         }
         Ok(if is_wanted { outcomes } else { vec![InsertOutcome::Repeated] })
