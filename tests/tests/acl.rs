@@ -45,6 +45,7 @@ fn rules_of_the_cluster_apply_at_once_survive_a_restart_and_are_explained() -> i
 
 #[test]
 fn denied_messages_do_not_displace_allowed_ones_from_a_queue() -> io::Result<()> {
+    const NO_SUBSCRIBERS: u8 = 0x10;
     let arguments = vec!["-DtenantSettings.SessionInboxSize=3".to_owned()];
     let node = Node::start(NodeSetup { arguments, ..NodeSetup::default() })?;
     let rules = "rules: [{deny: subscribe, topics: news/staff}, {allow: all, topics: 'news/#'}]";
@@ -55,6 +56,11 @@ fn denied_messages_do_not_displace_allowed_ones_from_a_queue() -> io::Result<()>
     assert_eq!(phone.subscribe("news/#", 1)?, 1);
     phone.disconnect()?;
     let mut office = Client::connect(node.mqtt(), &Connect::clean(Level::V5, "office"))?;
+    let denied = || node.metric(r#"hermod_messages_dropped_total{cause="not_authorized"}"#);
+    wait_until("the session counts as offline", Duration::from_secs(120), || {
+        let before = denied()?;
+        Ok(office.publish("news/staff", "probe", 1, false)? == NO_SUBSCRIBERS && denied()? > before)
+    })?;
     assert_eq!(office.publish("news/public", "first", 1, false)?, 0);
     for _ in 0..10 {
         assert!(office.publish("news/staff", "secret", 1, false)? < 0x80);

@@ -251,11 +251,13 @@ fn record_choice(members: &mut ChosenMembers, picked: Option<&Picked>, subscribe
 impl Node {
     /// Returns whether a persistent session with a matching subscription gets a message. With some rules, a
     /// client may subscribe to more than it may receive, and the other messages must not fill its queue. If the nodes
-    /// have different rules, only the client's connection can tell.
+    /// have different rules, only the client's connection can tell. With a YAML ACL, it also decides while the client
+    /// is connected, because its node may just have loaded a more generous file.
     fn may_get(&self, tenant: &TenantId, client: &ClientId, incarnation: u64, message: &Message) -> bool {
         !self.access.filters_queues()
             || self.access.rules_differ()
             || self.may_receive(tenant, client, incarnation, &message.topic)
+            || !self.access.accepts_wide_filters() && self.is_connected(tenant, client)
     }
 
     /// Finds the receivers of `message`. `from` is the session of its publisher, if that is on this node.
@@ -303,7 +305,12 @@ impl Node {
         }
         into.inboxes.reserve_exact(into.matches.groups.len() + into.matches.streams.len());
         if self.access.filters_queues() {
+            let subscribed = into.inboxes.len();
             into.inboxes.retain(|receiver| self.may_get(tenant, &receiver.client, receiver.incarnation, message));
+            // With Mosquitto's rules, it is normal that a subscription matches far more than its client may read.
+            if into.inboxes.len() < subscribed && !self.access.accepts_wide_filters() {
+                self.metrics.node().dropped.add(counters::NOT_AUTHORIZED, (subscribed - into.inboxes.len()) as u64);
+            }
         }
         if !into.matches.groups.is_empty() {
             let groups_max = usize::try_from(self.tenants.settings(tenant).max_group_fanout).unwrap_or(usize::MAX);
