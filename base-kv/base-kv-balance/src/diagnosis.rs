@@ -153,15 +153,15 @@ pub fn diagnose(landscape: &Landscape, wanted: u32) -> Diagnosis {
             problems.push(Problem { kind, range: Some(range.range) });
         }
     }
-    if let Some(part) = ranges.iter().find(|range| range.range.id != 0) {
-        let is_missing = |id: &u64| ranges.iter().all(|range| range.range.id != *id);
-        let missing = siblings(part.range.id).filter(is_missing);
-        problems.extend(missing.map(|id| Problem { kind: ProblemKind::NotFound { id }, range: None }));
-    }
     // The outage of another cluster does not affect this one, and a recovery is no remedy for it.
     let is_abandoned = |range: &mut RangeHealth| range.leader.is_none() && is_foreign(landscape, range.range);
     for abandoned in ranges.extract_if(.., is_abandoned) {
         problems.retain(|it| it.range != Some(abandoned.range) || matches!(it.kind, ProblemKind::TwoLineages { .. }));
+    }
+    if let Some(part) = ranges.iter().find(|range| range.range.id != 0) {
+        let is_missing = |id: &u64| ranges.iter().all(|range| range.range.id != *id);
+        let missing = siblings(part.range.id).filter(is_missing);
+        problems.extend(missing.map(|id| Problem { kind: ProblemKind::NotFound { id }, range: None }));
     }
     if ranges.is_empty() {
         problems.push(Problem { kind: ProblemKind::NotMade { why: not_made(landscape) }, range: None });

@@ -1194,6 +1194,13 @@ fn what_is_wrong_is_told_with_its_cause() {
 }
 
 #[test]
+fn no_range_is_missing_because_a_dead_cluster_has_only_some_of_its_eight() {
+    let mut both = with_range(range(2, &[1], &[]), RangeId { id: 9, lineage: 3 << 32, ..RANGE }, &[2], &[]);
+    node(&mut both, 2).liveness = Liveness::Dead(seconds(700));
+    assert_eq!(diagnose(&both, 1).problems, []);
+}
+
+#[test]
 fn another_cluster_is_no_problem_once_its_nodes_are_evicted() {
     let mut both = with_range(range(2, &[1], &[]), RangeId { lineage: 3, ..RANGE }, &[2], &[]);
     node(&mut both, 2).liveness = Liveness::Dead(seconds(700));
