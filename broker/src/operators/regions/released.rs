@@ -118,7 +118,7 @@ impl Nodes {
 
     /// Recovers all ranges without a majority, and then defers the wills. Returns what is left to do.
     async fn take_over(&self, status: &Status) -> Vec<String> {
-        let lost = self.surveys(&Named::default()).await.ranges.into_iter().filter(|range| !range.works);
+        let lost = self.dry_run(&Named::default()).await.ranges.into_iter().filter(|range| !range.works);
         let recover = async |RangeSurvey { store, range, config, .. }| {
             let what = format!("{store} range {range}");
             let recovered = self.recover(ToRecover { store, range, config, force: true }, Purpose::Promotion).await;
