@@ -208,9 +208,9 @@ impl Client {
 }
 
 impl File {
-    /// Describes the first key or name that has no effect. Mosquitto never writes one, so it is a mistake in an edit,
-    /// which may have been meant to restrict a user.
-    fn first_ignored(&self) -> Option<String> {
+    /// Describes up to 20 entries with a key or name that has no effect. Mosquitto never writes one, so it is a mistake
+    /// in an edit, which may have been meant to restrict a user.
+    fn ignored(&self) -> Vec<String> {
         let roles: HashSet<&str> = self.roles.iter().map(|role| role.rolename.as_str()).collect();
         let users: HashSet<&str> = self.clients.iter().map(|client| client.username.as_str()).collect();
         let check = |kind: &str, name: &str, keys: &OtherKeys, own: &[RoleName], members: &[GroupMember]| {
@@ -225,7 +225,7 @@ impl File {
         let of_clients = self.clients.iter().map(|it| check("client", &it.username, &it.other, &it.roles, &[]));
         let of_groups = self.groups.iter().map(|it| check("group", &it.groupname, &it.other, &it.roles, &it.clients));
         let of_roles = self.roles.iter().map(|it| check("role", &it.rolename, &it.other, &[], &[]));
-        of_clients.chain(of_groups).chain(of_roles).flatten().next()
+        of_clients.chain(of_groups).chain(of_roles).flatten().take(20).collect()
     }
 }
 
@@ -236,9 +236,10 @@ impl DynamicSecurity {
     /// Returns the first mistake, with its line.
     pub(crate) fn parse(text: &str) -> Result<Self, serde_json::Error> {
         let mut file: File = serde_json::from_str(&with_standard_keys(text))?;
-        let ignored = file.first_ignored().inspect(|ignored| {
-            tracing::warn!("in the Dynamic Security file, {ignored}, which has no effect; correct or remove it");
-        });
+        let ignored = file.ignored();
+        for entry in &ignored {
+            tracing::warn!("in the Dynamic Security file, {entry}, which has no effect; correct or remove it");
+        }
         for role in &mut file.roles {
             role.acls.sort_by_key(|acl| Reverse(acl.priority));
         }
@@ -275,7 +276,7 @@ impl DynamicSecurity {
             users.entry(client.username).or_insert(user);
         }
         let anonymous = file.anonymous_group.and_then(|group| of_group.remove(&group)).unwrap_or_default();
-        Ok(Self(Arc::new(Content { default: file.default, users, anonymous, has_ignored_parts: ignored.is_some() })))
+        Ok(Self(Arc::new(Content { default: file.default, users, anonymous, has_ignored_parts: !ignored.is_empty() })))
     }
 
     pub(crate) fn warning(&self) -> Option<&'static str> {
@@ -508,7 +509,7 @@ mod tests {
 
     #[test]
     fn a_key_or_name_without_effect_is_reported() {
-        let ignored = |json: &str| serde_json::from_str::<File>(json).unwrap().first_ignored().unwrap_or_default();
+        let ignored = |json: &str| serde_json::from_str::<File>(json).unwrap().ignored().concat();
         for (json, expected) in [
             (r#"{"clients": [{"username": "a", "disable": true}]}"#, r#"client "a" has the unknown key "disable""#),
             (r#"{"clients": [{"username": "a", "roles": [{"rolename": "r"}]}]}"#, r#"unknown role "r""#),
