@@ -255,8 +255,8 @@ pub(crate) fn hope(landscape: &Landscape, voter: &Member) -> Option<String> {
     }
 }
 
-/// Returns a node that has reported a longer Raft log by gossip than any member in a survey has, and may return. A survey
-/// can't find such a replica if its node is stopped, or runs release 0.3.0.
+/// Returns a node that has reported a longer Raft log by gossip than any member in a survey has, and may return. A
+/// survey can't find such a replica if its node is stopped, or runs release 0.3.0.
 #[must_use]
 pub fn newer_elsewhere(landscape: &Landscape, survey: &Survey) -> Option<NodeId> {
     let longest = |member: &Member| if let Answer::Here(there) = &member.answer { Some(there.last) } else { None };
