@@ -21,7 +21,7 @@ use std::time::Duration;
 /// for the whole store, and only the node that has to hand over carries it out. A range whose leader changed within the
 /// last minute is not moved. So an outdated view can cost one unnecessary move, but leaders don't move back and forth.
 /// The new leader must be on a live, known node that is not shutting down, and its replica must work and have caught
-/// up.
+/// up. A node with a full disk gets a leader only from one that is shutting down and has no other choice.
 #[derive(Default)]
 pub struct RangeLeader {
     /// The last known leader of each range, and the time until which it stays.
@@ -30,7 +30,21 @@ pub struct RangeLeader {
     /// look like a good target until gossip tells this.
     calm_at: Duration,
     refused: Backoff<(RangeId, ReplicaId)>,
+    /// Number of transfers to each voter since this node began to shut down. A voter with a failing disk or bad
+    /// connections hands leadership back, so the next transfer goes to another one.
+    handed: BTreeMap<(RangeId, ReplicaId), u32>,
     why: String,
+}
+
+/// A voter that can take over a range. The smallest one is the best.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Target {
+    handed: u32,
+    is_full: bool,
+    /// Number of ranges that its node leads.
+    load: usize,
+    node: NodeId,
+    replica: ReplicaId,
 }
 
 /// Time for which a range keeps its new leader before it can be moved again.
@@ -75,27 +89,32 @@ impl RangeLeader {
         }
     }
 
-    /// Returns the best voter to hand the range to: the one whose node leads the fewest ranges.
+    /// Returns the best voter to hand the range to.
     fn target(
         &self,
         now: Duration,
         landscape: &Landscape,
         leader: &ReplicaView,
         load: &BTreeMap<NodeId, usize>,
-    ) -> Option<(usize, NodeId, ReplicaId)> {
-        let sound = |replica: &ReplicaId, home: &NodeId| {
+    ) -> Option<Target> {
+        let sound = |(replica, home): (&ReplicaId, &NodeId)| {
             let node = landscape.nodes.get(home).filter(|node| takes(node))?;
             let there = node.replicas.iter().find(|there| there.range == leader.range && there.replica == *replica)?;
             let matched = leader.matched.get(replica)?;
             let ready = there.role == Role::Follower && there.fault.is_none() && matched + LAG_MAX >= leader.last.1;
-            ready.then_some(())
+            ready.then(|| Target {
+                handed: self.handed.get(&(leader.range, *replica)).copied().unwrap_or(0),
+                is_full: node.full,
+                load: load.get(home).copied().unwrap_or(0),
+                node: *home,
+                replica: *replica,
+            })
         };
         leader
             .voters
             .iter()
-            .filter(|(replica, home)| **replica != leader.replica && sound(replica, home).is_some())
-            .filter(|(replica, _)| self.refused.wait(now, &(leader.range, **replica)).is_none())
-            .map(|(replica, home)| (load.get(home).copied().unwrap_or(0), *home, *replica))
+            .filter_map(sound)
+            .filter(|it| it.replica != leader.replica && self.refused.wait(now, &(leader.range, it.replica)).is_none())
             .min()
     }
 }
@@ -127,7 +146,7 @@ impl Balancer for RangeLeader {
         if draining {
             let own = led(landscape);
             for leader in &own {
-                if let Some((_, node, to)) = self.target(now, landscape, leader, &load) {
+                if let Some(Target { node, replica: to, .. }) = self.target(now, landscape, leader, &load) {
                     self.why =
                         format!("range {}: this node is shutting down, and node {node} takes over", leader.range);
                     return Decision::Now(Command::TransferLeader { range: leader.range, to });
@@ -140,11 +159,13 @@ impl Balancer for RangeLeader {
                 Decision::WakeAfter(SOON)
             };
         }
+        self.handed.clear();
         let mut moves: Vec<_> = leaders
             .iter()
             .filter(|(_, leader)| !leader.changing && !is_moving(landscape, leader))
             .filter_map(|(from, leader)| {
-                let (least, node, to) = self.target(now, landscape, leader, &load)?;
+                let target = self.target(now, landscape, leader, &load).filter(|target| !target.is_full)?;
+                let Target { load: least, node, replica: to, .. } = target;
                 let most = load.get(from).copied().unwrap_or(0);
                 (most >= least + 2).then_some((std::cmp::Reverse(most), *from, least, node, leader.range, to))
             })
@@ -182,7 +203,10 @@ impl Balancer for RangeLeader {
     fn settled(&mut self, now: Duration, command: &Command, outcome: Result<(), &str>) {
         if let Command::TransferLeader { range, to } = command {
             match outcome {
-                Ok(()) => self.refused.accepted(&(*range, *to)),
+                Ok(()) => {
+                    self.refused.accepted(&(*range, *to));
+                    *self.handed.entry((*range, *to)).or_default() += 1;
+                }
                 Err(_) => self.refused.refused(now, (*range, *to)),
             }
         }

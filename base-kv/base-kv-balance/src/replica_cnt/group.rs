@@ -125,11 +125,13 @@ impl<'a> Group<'a> {
         self.next_leader_of(&ready.filter(|it| it.standing == Standing::Here && it.caught_up).collect::<Vec<_>>())
     }
 
-    /// Returns the one of these voters whose node leads the fewest ranges.
+    /// Returns the one of these voters whose node leads the fewest ranges. A node with a full disk comes last, because
+    /// it would hand leadership back.
     pub(super) fn next_leader_of(&self, voters: &[&Member]) -> Option<ReplicaId> {
         let leaders = leaders(self.landscape);
         let led = |node: NodeId| leaders.iter().filter(|(home, _)| *home == node).count();
-        voters.iter().min_by_key(|it| (led(it.home), it.home)).map(|it| it.replica)
+        let is_full = |node: NodeId| self.landscape.nodes.get(&node).is_some_and(|node| node.full);
+        voters.iter().min_by_key(|it| (is_full(it.home), led(it.home), it.home)).map(|it| it.replica)
     }
 
     /// Returns the voters to keep, at most one on each node: first the leader, then those that work, and last those

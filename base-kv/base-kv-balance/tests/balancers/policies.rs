@@ -884,6 +884,43 @@ fn a_draining_node_hands_over_at_once_to_one_that_stays() {
     assert!(is_quiet(&balancer.balance(seconds(0), &landscape)), "the other voter lags behind");
 }
 
+#[test]
+fn no_leader_moves_to_a_full_disk_unless_its_node_is_drained_and_no_other_is_left() {
+    let decide = |draining: bool, full: &[u64]| {
+        let other_leaders = [(NodeId(1), 3), (NodeId(3), 1)].into();
+        let mut landscape = Landscape { other_leaders, ..range(3, &[1, 2, 3], &[]) };
+        node(&mut landscape, 1).draining = draining;
+        full.iter().for_each(|id| node(&mut landscape, *id).full = true);
+        RangeLeader::default().balance(2 * MINUTE, &landscape)
+    };
+    let to = |node| Decision::Now(Command::TransferLeader { range: RANGE, to: on(node) });
+    for draining in [false, true] {
+        assert_eq!(decide(draining, &[]), to(2));
+        assert_eq!(decide(draining, &[2]), to(3));
+    }
+    assert_eq!(decide(false, &[2, 3]), Decision::Idle);
+    assert_eq!(decide(true, &[2, 3]), to(2));
+}
+
+#[test]
+fn a_draining_node_that_gets_leadership_back_tries_another_voter() {
+    let mut landscape = range(3, &[1, 2, 3], &[]);
+    let mut balancer = RangeLeader::default();
+    let mut hand_over = |landscape: &Landscape| match balancer.balance(seconds(0), landscape) {
+        Decision::Now(command @ Command::TransferLeader { to, .. }) => {
+            balancer.settled(seconds(0), &command, Ok(()));
+            Some(to)
+        }
+        _ => None,
+    };
+    node(&mut landscape, 1).draining = true;
+    assert_eq!([(); 3].map(|()| hand_over(&landscape)), [2, 3, 2].map(|node| Some(on(node))));
+    node(&mut landscape, 1).draining = false;
+    assert_eq!(hand_over(&landscape), None);
+    node(&mut landscape, 1).draining = true;
+    assert_eq!(hand_over(&landscape), Some(on(2)), "the next drain starts over");
+}
+
 /// A balancer that always wants to create the same range.
 struct Stubborn(&'static str, u64);
 

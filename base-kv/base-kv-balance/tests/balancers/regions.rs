@@ -59,6 +59,9 @@ fn a_switch_moves_the_replicas_then_the_votes_and_then_the_leader() {
     let mut empty = with_active(range(6, &[1, 2, 3], &[4, 5, 6]), "west");
     leader(&mut empty).matched.insert(on(6), 0);
     assert!(is_quiet(&decide(&empty, 0)));
+    let mut one_is_full = with_active(range(6, &[1, 4, 5, 6], &[2, 3]), "west");
+    node(&mut one_is_full, 4).full = true;
+    assert_eq!(decide(&one_is_full, 0), Decision::Now(Command::TransferLeader { range: RANGE, to: on(5) }));
     // A single new voter can't do without the old ones if the leader fails.
     assert_eq!(decide(&with_active(range(4, &[1, 2, 3], &[4]), "west"), 0), change(&[1, 2, 3, 4]));
 }
