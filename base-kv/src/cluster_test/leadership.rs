@@ -142,6 +142,24 @@ async fn hand_over_to_two_at_once(cluster: &mut Cluster) -> Result<(), ExecuteEr
     done.0.or(done.1)
 }
 
+/// A balancer sees the new role at once, and a refusal would make it choose a worse voter.
+#[tokio::test(start_paused = true)]
+async fn a_leader_can_hand_over_as_soon_as_it_reports_its_role() {
+    let mut cluster = Cluster::of(3).await;
+    cluster.grow().await;
+    let old = cluster.leader().await;
+    let (new, last) = ((old + 1) % 3, (old + 2) % 3);
+    let to = |node| Command::TransferLeader { range: cluster.view(node).range, to: cluster.view(node).replica };
+    cluster.set_round_trip(new, Duration::from_millis(100));
+    let pass_on = async {
+        until("the new leader reports its role", || cluster.view(new).role == Role::Leader).await;
+        cluster.execute(new, to(last)).await
+    };
+    let (first, second) = tokio::join!(cluster.execute(old, to(new)), pass_on);
+    assert!(first.is_ok() && second.is_ok(), "{first:?}, {second:?}");
+    cluster.shutdown().await;
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_reader_does_not_wait_for_a_silent_leader_that_was_replaced() {
     with_one_leader(3, replace_a_silent_leader).await;

@@ -146,7 +146,8 @@ impl Host {
                 inner.remove_learners(&inner.led(store, range)?, config, learners).await
             }
             Command::TransferLeader { range, to } => {
-                let leader = inner.led(store, range)?;
+                // Balancers see the role before a quorum has confirmed it, and would blame a refusal on the target.
+                let leader = inner.led_if(store, range, Replica::is_leader)?;
                 let node = leader.membership().membership().get_node(&to).map(|host| host.0);
                 // A late node gives its leaderships away, so it seems to have room for more. It keeps those that it
                 // gets in a switchover.
@@ -249,12 +250,17 @@ async fn transfer(replica: &Replica, to: ReplicaId) -> Result<(), ExecuteError> 
 }
 
 impl Inner {
-    /// Returns this node's replica of a range. Fails unless the replica leads the range.
+    /// Returns this node's replica of a range. Fails unless a quorum has confirmed that the replica leads the range.
     fn led(&self, store: &str, range: RangeId) -> Result<Arc<Replica>, ExecuteError> {
+        self.led_if(store, range, |replica| *replica.phase.borrow() == Phase::Leading)
+    }
+
+    /// Returns this node's replica of a range. Fails unless `leads` holds for it.
+    fn led_if(&self, store: &str, range: RangeId, leads: fn(&Replica) -> bool) -> Result<Arc<Replica>, ExecuteError> {
         let replicas = self.replicas.read();
         let replica = replicas.values().find(|replica| replica.store == store && replica.range == range);
         let replica = replica.ok_or(ExecuteError::NoReplica(range))?;
-        if *replica.phase.borrow() != Phase::Leading {
+        if !leads(replica) {
             return Err(ExecuteError::NotLeader { leader: replica.leader().map(|(_, node)| node) });
         }
         Ok(Arc::clone(replica))
