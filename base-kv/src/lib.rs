@@ -53,7 +53,7 @@ pub use base_kv_api::{RangeId, ReplicaId};
 pub use config::{AckPolicy, Durability, KvConfig};
 pub use copying::{CopyProgress, CopyStep};
 pub use data_dir::OpenError;
-pub use host::{ExecuteError, Host};
+pub use host::{ExecuteError, Host, Precedence};
 pub use log_format::{LogFormat, ReportedFormats};
 pub use range::{Range, RangeMembers, RangeSpec};
 pub use stats::{HostStats, KvObserver, RangeStats, Role};

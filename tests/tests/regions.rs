@@ -420,6 +420,20 @@ fn an_active_region_keeps_its_bans_when_it_meets_a_rebuilt_one_that_is_active_to
 }
 
 #[test]
+fn a_cluster_with_a_region_and_only_settings_does_not_stop_one_with_data() -> io::Result<()> {
+    let (net, scratch) = (Net::loopback(2), TempDir::new()?);
+    let mut cluster = with_one_standby(&net, scratch.path())?;
+    until_says(&cluster, 0, "region switch west", true, "region west: active")?;
+    cluster.kill(0)?;
+    rebuild_east(&mut cluster)?;
+    launch(&mut cluster, 1, "region=west")?;
+    let waits = |node| cluster.unready(node).is_some_and(|why| why.contains("hermod archive create"));
+    wait_until("a cluster waits for the operator", LIMIT, || Ok(waits(0) || waits(1)))?;
+    assert!(!waits(0), "the cluster with the retained message must keep serving");
+    until_says(&cluster, 1, "ban list", true, "intruder")
+}
+
+#[test]
 fn an_old_standby_node_is_not_recovered_beside_the_cluster_that_has_replaced_its_own() -> io::Result<()> {
     let (net, scratch) = (Net::loopback(3), TempDir::new()?);
     let mut cluster = with_one_standby(&net, scratch.path())?;

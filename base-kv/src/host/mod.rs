@@ -24,6 +24,7 @@ mod ticker;
 mod without_replica;
 
 pub use execute::ExecuteError;
+pub use other_lineage::Precedence;
 
 use crate::config::{Durability, KvConfig};
 use crate::copying::CopyProgress;

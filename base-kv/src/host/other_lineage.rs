@@ -26,6 +26,7 @@ use crate::raft::{Change, Failed, Keys, RECORD, Slot, slot_key};
 use crate::range::Replica;
 use base_kv_api::recovery::Fork;
 use base_kv_api::{KvError, Met, OtherLineage, RangeId, ReplicaId, Visit};
+use base_region::Term;
 use base_rpc::{Lane, Service};
 use base_types::NodeId;
 use base_types::wire::{Reader, WireError, put_prefixed, put_varint};
@@ -161,15 +162,31 @@ fn decision(left: Rank, ours: Side, theirs: Side, smaller: bool) -> LineageDecis
     }
 }
 
-/// Applies the `precedence` of this cluster to a decision. A cluster that has it keeps serving, and keeps its settings.
-fn with_precedence(decision: LineageDecision, ours: Rank, theirs: Rank, precedence: Ordering) -> LineageDecision {
-    match (decision, precedence) {
+/// Claim of a cluster to keep serving when it meets another one. The higher one wins.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Precedence {
+    /// The cluster has never had an active region.
+    #[default]
+    None,
+    /// The cluster has had an active region, but no promotion. This decides only between clusters that hold the same
+    /// kind of content.
+    ActiveRegion,
+    /// The cluster was promoted, so the other one is usually its old region after a wipe. It keeps serving even if it
+    /// has only settings.
+    Promoted(Term),
+}
+
+/// Applies the precedence of both clusters to a decision.
+fn with_precedence(decision: LineageDecision, ours: (Rank, Precedence), theirs: (Rank, Precedence)) -> LineageDecision {
+    let order = ours.1.cmp(&theirs.1);
+    let keeps_settings = |side| matches!(side, (Rank::Metadata, Precedence::Promoted(_)));
+    match (decision, order) {
         (LineageDecision::Wait { .. }, Ordering::Greater | Ordering::Less) => {}
-        (LineageDecision::GiveWay, Ordering::Greater) if ours == Rank::Metadata => {}
-        (LineageDecision::GoOn, Ordering::Less) if theirs == Rank::Metadata => {}
+        (LineageDecision::GiveWay, Ordering::Greater) if keeps_settings(ours) => {}
+        (LineageDecision::GoOn, Ordering::Less) if keeps_settings(theirs) => {}
         _ => return decision,
     }
-    LineageDecision::Wait { here: precedence.is_lt() }
+    LineageDecision::Wait { here: order.is_lt() }
 }
 
 /// Reason why a node archives its replicas.
@@ -206,19 +223,18 @@ impl super::Host {
     /// # Errors
     /// Fails if a node can't be asked, or if the storage engine fails. Nothing has changed then.
     pub async fn meet(&self, other: &OtherLineage) -> Result<Met, ExecuteError> {
-        self.meet_ranked(other, Ordering::Equal, false).await
+        self.meet_ranked(other, [Precedence::None; 2], false).await
     }
 
-    /// Like [`Self::meet`]. Unless it is empty, the cluster with the higher `precedence` keeps serving until an
-    /// operator chooses. [`Ordering::Greater`] means this one. With `keeps_metadata`, this cluster also waits for an
-    /// operator if it has only metadata, and the other one has data.
+    /// Like [`Self::meet`], with the `precedence` of this cluster and of the other one. With `keeps_metadata`, this
+    /// cluster also waits for an operator if it has only metadata, and the other one has data.
     ///
     /// # Errors
     /// As [`Self::meet`].
     pub async fn meet_ranked(
         &self,
         other: &OtherLineage,
-        precedence: Ordering,
+        precedence: [Precedence; 2],
         keeps_metadata: bool,
     ) -> Result<Met, ExecuteError> {
         let inner = &self.inner;
@@ -254,7 +270,8 @@ impl super::Host {
             }
             Ok(Met::Waits { here })
         };
-        match with_precedence(decision(left, ours, theirs, smaller), ours.rank, theirs.rank, precedence) {
+        let decided = decision(left, ours, theirs, smaller);
+        match with_precedence(decided, (ours.rank, precedence[0]), (theirs.rank, precedence[1])) {
             LineageDecision::GoOn => Ok(Met::GoesOn),
             LineageDecision::GiveWay if keeps_metadata && ours.rank == Rank::Metadata => wait(true),
             LineageDecision::GiveWay => {
@@ -641,15 +658,25 @@ mod tests {
         }
     }
 
+    /// Returns the decisions of a cluster with this precedence, and of one without any.
+    fn both_with(precedence: Precedence, first: Rank, second: Rank) -> [LineageDecision; 2] {
+        let [ahead, behind] = both(side(first), side(second));
+        let (first, second) = ((first, precedence), (second, Precedence::None));
+        [with_precedence(ahead, first, second), with_precedence(behind, second, first)]
+    }
+
     #[test]
-    fn the_cluster_with_precedence_gives_way_only_if_it_is_empty() {
-        let both = |first, second| {
-            let [ahead, behind] = both(side(first), side(second));
-            [
-                with_precedence(ahead, first, second, Ordering::Greater),
-                with_precedence(behind, second, first, Ordering::Less),
-            ]
-        };
+    fn an_active_region_decides_only_between_equal_ranks() {
+        let both = |first, second| both_with(Precedence::ActiveRegion, first, second);
+        for rank in [Metadata, Data] {
+            assert_eq!(both(rank, rank), [Wait { here: false }, Wait { here: true }]);
+        }
+        assert_eq!(both(Metadata, Data), [GiveWay, GoOn]);
+    }
+
+    #[test]
+    fn a_promoted_cluster_gives_way_only_if_it_is_empty() {
+        let both = |first, second| both_with(Precedence::Promoted(Term { number: 1, id: 1 }), first, second);
         for (first, second) in [(Metadata, Metadata), (Metadata, Data), (Data, Data)] {
             assert_eq!(both(first, second), [Wait { here: false }, Wait { here: true }]);
         }

@@ -3,13 +3,13 @@
 
 use crate::agent::{Agent, Site};
 use crate::{ROUTES, STORES};
+use base_kv::Precedence;
 use base_kv_api::balance::{Liveness, NodeView, RegionState, Role};
 use base_region::{Census, Event, Member, Phase, Record, Report, Reports, Term};
 use base_rpc::{Lane, Reply, Service};
 use base_types::{NodeId, NodeRun};
 use bytes::Bytes;
 use futures_util::future::join_all;
-use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -196,13 +196,16 @@ impl Agent {
         })
     }
 
-    /// Compares this cluster with the other one to which `node` belongs. The higher term comes first, and a cluster
-    /// that has never had an active region comes last.
+    /// Returns the precedence of this cluster, and of the other one to which `node` belongs.
     #[must_use]
-    pub fn precedence_over(&self, node: NodeId) -> Ordering {
-        let rank = |record: &Record| -> Option<Term> { record.is_in_use().then_some(record.term) };
+    pub fn precedence_beside(&self, node: NodeId) -> [Precedence; 2] {
+        let rank = |record: &Record| match record.term {
+            _ if !record.is_in_use() => Precedence::None,
+            term if term == Term::default() => Precedence::ActiveRegion,
+            term => Precedence::Promoted(term),
+        };
         let theirs = self.parts.cluster.facts().borrow().get(node, RECORD).cloned();
         let theirs: Option<Record> = theirs.and_then(|bytes| serde_json::from_slice(&bytes).ok());
-        self.with_record(rank).cmp(&theirs.as_ref().and_then(rank))
+        [self.with_record(rank), theirs.as_ref().map(rank).unwrap_or_default()]
     }
 }

@@ -63,7 +63,7 @@ pub(crate) async fn run(status: Arc<Status>, access: Arc<Access>, stop: Cancella
             continue;
         }
         let leader = status.name_of(other.leader.1);
-        let precedence = status.active_region.agent.precedence_over(other.leader.1);
+        let precedence = status.active_region.agent.precedence_beside(other.leader.1);
         let keeps_settings = access.has_cluster_rules() || status.active_region.get().is_some();
         match status.host.meet_ranked(&other, precedence, keeps_settings).await {
             Ok(Met::GoesOn) => {}
