@@ -220,6 +220,7 @@ impl Node {
             self.metrics.node().dropped.inc(counters::DISK_ALARM);
             receivers.inboxes.clear();
         }
+        self.count_left_out(receivers);
         if message.qos > QoS::AtMostOnce && self.unchecked.has_ranges() && !matches!(reach, Reach::Rest(_)) {
             self.tally_unchecked(tenant, &message.topic);
         }

@@ -103,8 +103,16 @@ pub(crate) struct Receivers {
     is_will: bool,
     /// Receivers that [`Node::postpone`] has set aside.
     pub(crate) postponed: Postponed,
+    left_out: LeftOut,
     matches: Matches,
     previous: Previous,
+}
+
+/// Numbers of matching subscriptions that don't get a message, by cause.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+struct LeftOut {
+    not_authorized: usize,
+    group_fanout: usize,
 }
 
 /// Receivers of the previous message, for the next one with the same topic, QoS and RETAIN flag. Most clients publish
@@ -136,6 +144,7 @@ impl Receivers {
         self.ordered = 0;
         self.members = None;
         self.has_backup = false;
+        self.left_out = LeftOut::default();
         self.matches.clear();
     }
 
@@ -308,16 +317,14 @@ impl Node {
             let subscribed = into.inboxes.len();
             into.inboxes.retain(|receiver| self.may_get(tenant, &receiver.client, receiver.incarnation, message));
             // With Mosquitto's rules, it is normal that a subscription matches far more than its client may read.
-            if into.inboxes.len() < subscribed && !self.access.accepts_wide_filters() {
-                self.metrics.node().dropped.add(counters::NOT_AUTHORIZED, (subscribed - into.inboxes.len()) as u64);
+            if !self.access.accepts_wide_filters() {
+                into.left_out.not_authorized = subscribed - into.inboxes.len();
             }
         }
         if !into.matches.groups.is_empty() {
             let groups_max = usize::try_from(self.tenants.settings(tenant).max_group_fanout).unwrap_or(usize::MAX);
-            if let Some(over @ 1..) = into.matches.groups.len().checked_sub(groups_max) {
-                self.metrics.node().dropped.add(counters::GROUP_FANOUT, over as u64);
-                into.matches.groups.truncate(groups_max);
-            }
+            into.left_out.group_fanout = into.matches.groups.len().saturating_sub(groups_max);
+            into.matches.groups.truncate(groups_max);
         }
         let subscribers = into.inboxes.len();
         let may_fail_over = into.is_will && message.qos > QoS::AtMostOnce && self.other_nodes.is_in_cluster();
@@ -349,10 +356,21 @@ impl Node {
                     }
                 }
                 None if !group.inboxes.is_empty() || live.member_count(tenant, &group.filter) > 0 => {
-                    self.metrics.node().dropped.inc(counters::NOT_AUTHORIZED);
+                    into.left_out.not_authorized += 1;
                 }
                 None => {}
             }
+        }
+    }
+
+    /// Counts a message as dropped for the subscriptions that [`Self::find`] has left out. Call it once the message is
+    /// accepted: a search alone drops nothing.
+    pub(crate) fn count_left_out(&self, receivers: &mut Receivers) {
+        let left_out = std::mem::take(&mut receivers.left_out);
+        if left_out != LeftOut::default() {
+            let dropped = &self.metrics.node().dropped;
+            dropped.add(counters::NOT_AUTHORIZED, left_out.not_authorized as u64);
+            dropped.add(counters::GROUP_FANOUT, left_out.group_fanout as u64);
         }
     }
 

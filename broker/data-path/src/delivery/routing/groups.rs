@@ -239,10 +239,24 @@ impl Node {
 #[cfg(test)]
 mod tests {
     use crate::delivery::routing::{DeliveryPath, Receivers};
+    use crate::records::counters;
     use crate::testing::{Cluster, clean, persistent, publish, until};
     use base_types::{ClientId, Message, QoS, TenantId, TopicName};
     use bytes::Bytes;
+    use mqtt_auth::ClusterRules;
     use mqtt_codec::Version;
+
+    fn message(topic: &'static str) -> Message {
+        Message {
+            topic: TopicName::new(topic).unwrap(),
+            payload: "job".into(),
+            qos: QoS::AtLeastOnce,
+            retain: false,
+            properties: Bytes::new(),
+            expires_at: None,
+            publisher: None,
+        }
+    }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn an_offline_member_with_qos_0_is_not_chosen_if_another_can_queue_the_message() {
@@ -260,21 +274,29 @@ mod tests {
         assert_eq!([member.payload().await, member.payload().await], ["1", "2"]);
     }
 
+    /// The node also searches to check a quota, and before it announces a `$SYS` topic.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_denied_receiver_counts_for_a_published_message_but_not_for_a_search() {
+        let cluster = Cluster::start(1).await;
+        let (node, tenant) = (&cluster.members[0].node, TenantId::default());
+        cluster.connect(0, persistent(Version::V5, "phone")).await.subscribe("news/#", QoS::AtLeastOnce).await;
+        until("the client is offline", || !node.is_connected(&tenant, &ClientId::new("phone").unwrap())).await;
+        let rules = "rules: [{deny: subscribe, topics: news/staff}, {allow: all, topics: 'news/#'}]";
+        node.access.set_cluster_rules(ClusterRules::parse(rules).unwrap());
+        let mut office = cluster.connect(0, clean(Version::V5, "office")).await;
+        office.publish(publish("news/staff", "secret", QoS::AtLeastOnce, 1)).await;
+        let message = message("news/staff");
+        node.receivers(&tenant, &message, None, DeliveryPath::default(), &node.live_read(), &mut Receivers::default());
+        assert_eq!(node.metrics.node().dropped.get(counters::NOT_AUTHORIZED), 1);
+    }
+
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_message_on_its_way_to_a_member_that_leaves_goes_to_another() {
         let cluster = Cluster::start(1).await;
         let (node, tenant) = (&cluster.members[0].node, TenantId::default());
         let mut leaving = cluster.connect(0, clean(Version::V5, "leaving")).await;
         leaving.subscribe("$share/g/jobs", QoS::AtLeastOnce).await;
-        let message = Message {
-            topic: TopicName::new("jobs").unwrap(),
-            payload: "job".into(),
-            qos: QoS::AtLeastOnce,
-            retain: false,
-            properties: Bytes::new(),
-            expires_at: None,
-            publisher: None,
-        };
+        let message = message("jobs");
         let mut found = Receivers::default();
         node.receivers(&tenant, &message, None, DeliveryPath::default(), &node.live_read(), &mut found);
         let mut other = cluster.connect(0, clean(Version::V5, "other")).await;
