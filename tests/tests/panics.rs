@@ -106,25 +106,45 @@ fn a_node_behind_the_init_process_of_a_container_ends_when_it_loses_a_task() -> 
     lose_task_in_container(r#"sh -c '"$@"; exit $?' init"#)
 }
 
-/// `init` is the command that starts the node in its PID namespace, if any.
-fn lose_task_in_container(init: &str) -> io::Result<()> {
-    const CONTAINER: [&str; 3] = ["--pid", "--fork", "--kill-child"];
-    if !Command::new("unshare").args(CONTAINER).arg("true").status().is_ok_and(|status| status.success()) {
-        skipped::because("it needs a PID namespace, and so root");
-        return Ok(());
-    }
+/// Process 1 adopts a node that was started with `nohup`, and does not restart it.
+#[test]
+fn a_node_whose_parent_has_ended_stays_up_when_it_loses_a_task() -> io::Result<()> {
     let panics = TempDir::new()?;
-    let program = panics.path().join("container");
-    fs::write(
-        &program,
-        format!("#!/bin/sh\nexec unshare {} {init} {} \"$@\"\n", CONTAINER.join(" "), hermod()?.display()),
-    )?;
-    fs::set_permissions(&program, fs::Permissions::from_mode(0o755))?;
-    let environment = vec![(INJECTED.to_owned(), panics.path().display().to_string())];
-    let mut node = Node::start(NodeSetup { environment, program: Some(program), ..NodeSetup::default() })?;
+    let parent = format!(r#""$@" & until test -e ${INJECTED}/leave; do sleep 0.1; done"#);
+    let init = format!(r#"sh -c 'sh -c "$0" parent "$@"; rm ${INJECTED}/leave; sleep 600' '{parent}'"#);
+    let Some(node) = node_in_container(&panics, &init)? else { return Ok(()) };
+    inject(panics.path(), "leave", || ())?;
+    inject(panics.path(), "disk space", || ())?;
+    wait_until("the node accepts no clients", LIMIT, || Ok(!accepts_clients(node.mqtt())))?;
+    for command in [&["status"][..], &["can-stop", "127.0.0.1"], &["ban", "add", "client", "x"]] {
+        let (_, text) = node.run(command)?;
+        assert!(text.contains("has panicked"), "{command:?}: {text}");
+    }
+    Ok(())
+}
+
+fn lose_task_in_container(init: &str) -> io::Result<()> {
+    let panics = TempDir::new()?;
+    let Some(mut node) = node_in_container(&panics, init)? else { return Ok(()) };
     inject(panics.path(), "disk space", || ())?;
     assert_eq!(node.daemon().wait(LIMIT)?.code(), Some(3));
     Ok(())
+}
+
+/// Starts a node in a PID namespace, if that is permitted. `init` is the command that starts it there, if any.
+fn node_in_container(panics: &TempDir, init: &str) -> io::Result<Option<Node>> {
+    const CONTAINER: [&str; 3] = ["--pid", "--fork", "--kill-child"];
+    if !Command::new("unshare").args(CONTAINER).arg("true").status().is_ok_and(|status| status.success()) {
+        skipped::because("it needs a PID namespace, and so root");
+        return Ok(None);
+    }
+    let program = panics.path().join("container");
+    let (hermod, unshare) = (hermod()?.display().to_string(), CONTAINER.join(" "));
+    let start = format!(r#"test "$1" = start && exec unshare {unshare} {init} {hermod} "$@""#);
+    fs::write(&program, format!("#!/bin/sh\n{start}\nexec {hermod} \"$@\"\n"))?;
+    fs::set_permissions(&program, fs::Permissions::from_mode(0o755))?;
+    let environment = vec![(INJECTED.to_owned(), panics.path().display().to_string())];
+    Node::start(NodeSetup { environment, program: Some(program), ..NodeSetup::default() }).map(Some)
 }
 
 #[test]

@@ -36,6 +36,9 @@ pub struct StartArgs {
 /// Fails if the configuration is invalid, or if the node can't start.
 pub fn run(args: &StartArgs) -> Result<(), CliError> {
     check_processor()?;
+    // With `docker run --init`, the first process only waits for this one. It may adopt an orphan later.
+    let is_container = std::process::id() == 1 || std::os::unix::process::parent_id() == 1;
+    let exits = move |kind| exits(kind, is_container);
     // The files of the node contain messages and hashes of tokens, so only its own user may read them.
     rustix::process::umask(Mode::RWXG | Mode::RWXO);
     let supervisor = Supervisor::install();
@@ -107,9 +110,7 @@ pub fn run(args: &StartArgs) -> Result<(), CliError> {
 
 /// Returns whether the process exits after a failure, so that its supervisor can act. Otherwise it keeps running, and
 /// `/health` shows the cause. A container runtime ignores exit codes, so it would restart an excluded node too.
-fn exits(kind: FailureKind) -> bool {
-    // With `docker run --init`, the first process only waits for this one.
-    let is_container = std::process::id() == 1 || std::os::unix::process::parent_id() == 1;
+fn exits(kind: FailureKind, is_container: bool) -> bool {
     std::env::var_os("NOTIFY_SOCKET").is_some() || is_container && kind == FailureKind::Internal
 }
 
