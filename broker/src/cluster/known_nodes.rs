@@ -9,7 +9,7 @@
 
 use super::access_files::layout_of;
 use super::landscape::evicted;
-use super::names::Names;
+use super::names::{Described, Names};
 use arc_swap::ArcSwap;
 use base_cluster::{Facts, MemberState, Members};
 use base_rpc::Rpc;
@@ -36,6 +36,7 @@ const NODES_MAX: usize = 4096;
 const NAME: &str = "name=";
 const LAYOUT: &str = "listeners=";
 const UNANSWERED: &str = "unanswered";
+const SHARES_NAME: &str = "shares-name";
 const LOOK_AGAIN: Duration = Duration::from_secs(1);
 
 /// Another node that this node has found by gossip.
@@ -47,6 +48,8 @@ pub(crate) struct KnownNode {
     pub(crate) last_seen: LastSeen,
     /// Value of the node's `clusterConfig.name`.
     pub(crate) name: Option<String>,
+    /// Whether the node has run beside another one with its name, which then does not show that it was replaced.
+    pub(crate) shares_name: bool,
     /// Whether the node has ever responded to this one. If not, it may have been down before this node joined.
     pub(crate) has_answered: bool,
     /// Listeners that the node had last.
@@ -136,10 +139,16 @@ impl KnownNodesFile {
         loop {
             let now = members.borrow_and_update().clone();
             let (shared, before) = (facts.borrow().clone(), self.nodes.all());
-            let mut after = updated(&before, &now, &evicted(&now, &shared), |node| names.of(node, &shared).name);
+            let mut after = updated(&before, &now, &evicted(&now, &shared), |node| names.of(node, &shared));
             for (node, known) in &mut after {
                 if let Some(layout) = layout_of(&now, &shared, *node, Some(known)) {
                     known.layout = layout;
+                }
+                if known.shares_name && before.get(node).is_none_or(|before| !before.shares_name) {
+                    let (name, addr) = (known.name.as_deref().unwrap_or_default(), known.addr);
+                    warn!(
+                        "the node at {addr} and another one have the name {name}; give each its own `clusterConfig.name`"
+                    );
                 }
             }
             if after != *before {
@@ -173,9 +182,15 @@ fn updated(
     before: &KnownNodes,
     members: &Members,
     evicted: &[NodeRun],
-    name_of: impl Fn(NodeId) -> Option<String>,
+    describe: impl Fn(NodeId) -> Described,
 ) -> KnownNodes {
     let mut nodes = before.clone();
+    let answering = members.live_peers().filter(|member| member.rpc == Some(true)).map(|member| member.run.node);
+    let running: BTreeMap<_, _> = answering.chain([members.me]).map(|node| (node, describe(node))).collect();
+    let has_namesake = |node: NodeId| {
+        let mut others = running.iter().filter(|(other, _)| **other != node);
+        running.get(&node).is_some_and(|own| others.any(|(_, other)| other.is_namesake_of(own)))
+    };
     for member in members.nodes.values().filter(|member| member.run.node != members.me) {
         let known = before.get(&member.run.node);
         // Another node that has been away may still report an earlier start.
@@ -191,9 +206,10 @@ fn updated(
             MemberState::Dead(_) => LastSeen::Met,
         };
         let has_answered = member.rpc == Some(true) || known.is_some_and(|known| known.has_answered);
-        let name = name_of(member.run.node);
+        let (run, name) = (member.run, describe(member.run.node).name);
+        let shares_name = has_namesake(run.node) || known.is_some_and(|it| it.shares_name && it.name == name);
         let layout = known.map(|known| known.layout.clone()).unwrap_or_default();
-        nodes.insert(member.run.node, KnownNode { run: member.run, addr, last_seen, name, has_answered, layout });
+        nodes.insert(run.node, KnownNode { run, addr, last_seen, name, shares_name, has_answered, layout });
     }
     let nowhere = SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0));
     let is_live = |node: NodeId| members.get(node).is_some_and(|member| member.state.is_live());
@@ -204,6 +220,7 @@ fn updated(
             addr: nowhere,
             last_seen: LastSeen::Gone,
             name: None,
+            shares_name: false,
             has_answered: false,
             layout: Layout::default(),
         };
@@ -240,7 +257,9 @@ fn print<'a>(nodes: impl Iterator<Item = &'a KnownNode>) -> String {
         let state = LastSeen::ALL.iter().find(|(state, _)| *state == node.last_seen).map_or("met", |(_, name)| name);
         let mut line = format!("{} {} {} {state}", node.run.node, node.run.incarnation.0, node.addr);
         let name = node.name.as_ref().map(|name| format!("{NAME}{name}"));
-        for word in name.as_deref().into_iter().chain((!node.has_answered).then_some(UNANSWERED)) {
+        let words =
+            [name.as_deref(), node.shares_name.then_some(SHARES_NAME), (!node.has_answered).then_some(UNANSWERED)];
+        for word in words.into_iter().flatten() {
             line.extend([" ", word]);
         }
         if let Some(json) = serde_json::to_vec(&node.layout).ok().filter(|_| node.layout != Layout::default()) {
@@ -266,8 +285,9 @@ fn parse(text: &str) -> Option<KnownNodes> {
         let name = words.clone().find_map(|word| word.strip_prefix(NAME)).map(str::to_owned);
         let json = words.clone().find_map(|word| Base64::decode_vec(word.strip_prefix(LAYOUT)?).ok());
         let layout = json.and_then(|json| serde_json::from_slice(&json).ok()).unwrap_or_default();
-        let has_answered = words.all(|word| word != UNANSWERED);
-        Some((node, KnownNode { run: NodeRun { node, incarnation }, addr, last_seen, name, has_answered, layout }))
+        let shares_name = words.clone().any(|word| word == SHARES_NAME);
+        let (run, has_answered) = (NodeRun { node, incarnation }, words.all(|word| word != UNANSWERED));
+        Some((node, KnownNode { run, addr, last_seen, name, shares_name, has_answered, layout }))
     };
     lines.map(node).collect()
 }
@@ -303,14 +323,18 @@ mod tests {
             (2, 2, MemberState::Left(now)),
             (u64::MAX, 3, MemberState::Dead(now)),
         ]);
-        let mut nodes = updated(&KnownNodes::new(), &met, &[], |_| None);
+        let mut nodes = updated(&KnownNodes::new(), &met, &[], |_| Described::default());
         nodes.get_mut(&NodeId(2)).unwrap().layout = serde_json::from_str(r#"{"setups": {"[] None": ""}}"#).unwrap();
         write(dir.path(), &nodes).unwrap();
         let again = KnownNodesFile::open(dir.path()).nodes().all();
         assert_eq!(*again, nodes);
         assert_eq!(states(&again), [(2, LastSeen::Stopped), (u64::MAX, LastSeen::Met)]);
         let alone = members(&[(1, 1, MemberState::Alive)]);
-        assert_eq!(updated(&again, &alone, &[], |_| None), *again, "a node stays although gossip does not know it");
+        assert_eq!(
+            updated(&again, &alone, &[], |_| Described::default()),
+            *again,
+            "a node stays although gossip does not know it"
+        );
         std::fs::write(dir.path().join(FILE), "hermod-nodes 1\n1 2").unwrap();
         assert!(KnownNodesFile::open(dir.path()).nodes().all().is_empty());
     }
@@ -322,26 +346,29 @@ mod tests {
         let dead = MemberState::Dead(now);
         // Node 4 has the address of node 3.
         let met = members(&[(1, 1, MemberState::Alive), (2, 2, dead), (3, 3, dead), (4, 3, MemberState::Alive)]);
-        let nodes = updated(&KnownNodes::new(), &met, &[run(2)], |_| None);
+        let nodes = updated(&KnownNodes::new(), &met, &[run(2)], |_| Described::default());
         write(dir.path(), &nodes).unwrap();
         let again = KnownNodesFile::open(dir.path()).nodes().clone();
         assert_eq!(states(&again.all()), [(2, LastSeen::Gone), (3, LastSeen::Gone), (4, LastSeen::Met)]);
         // After the restart, gossip has forgotten the eviction, or knows only the id.
         for later in [members(&[(1, 1, MemberState::Alive)]), members(&[(1, 1, MemberState::Alive), (2, 0, dead)])] {
-            assert_eq!(updated(&again.all(), &later, &[], |_| None), *again.all());
+            assert_eq!(updated(&again.all(), &later, &[], |_| Described::default()), *again.all());
             assert!(again.is_gone(NodeId(2), &later) && !again.is_gone(NodeId(4), &later));
         }
         let returned = members(&[(1, 1, MemberState::Alive), (2, 2, MemberState::Alive)]);
         assert!(!again.is_gone(NodeId(2), &returned));
-        assert_eq!(states(&updated(&again.all(), &returned, &[run(2)], |_| None))[0], (2, LastSeen::Met));
+        assert_eq!(
+            states(&updated(&again.all(), &returned, &[run(2)], |_| Described::default()))[0],
+            (2, LastSeen::Met)
+        );
     }
 
     #[test]
     fn a_report_of_an_earlier_start_changes_nothing() {
         let mut met = members(&[(1, 1, MemberState::Alive), (2, 2, MemberState::Dead(Instant::now()))]);
-        let nodes = updated(&KnownNodes::new(), &met, &[], |_| None);
+        let nodes = updated(&KnownNodes::new(), &met, &[], |_| Described::default());
         met.nodes.get_mut(&NodeId(2)).unwrap().run.incarnation = Incarnation(2);
-        assert_eq!(updated(&nodes, &met, &[], |_| None), nodes);
+        assert_eq!(updated(&nodes, &met, &[], |_| Described::default()), nodes);
     }
 
     #[test]
@@ -349,13 +376,33 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let mut met = members(&[(1, 1, MemberState::Alive), (2, 2, MemberState::Alive), (3, 3, MemberState::Alive)]);
         met.nodes.get_mut(&NodeId(2)).unwrap().rpc = Some(true);
-        let nodes = updated(&KnownNodes::new(), &met, &[], |node| (node == NodeId(2)).then(|| UNANSWERED.to_owned()));
+        let named =
+            |node| Described { name: (node == NodeId(2)).then(|| UNANSWERED.to_owned()), ..Described::default() };
+        let nodes = updated(&KnownNodes::new(), &met, &[], named);
         assert_eq!(nodes.values().map(|node| node.has_answered).collect::<Vec<_>>(), [true, false]);
         write(dir.path(), &nodes).unwrap();
         assert_eq!(*KnownNodesFile::open(dir.path()).nodes().all(), nodes);
         met.nodes.get_mut(&NodeId(2)).unwrap().rpc = Some(false);
-        assert!(updated(&nodes, &met, &[], |_| None)[&NodeId(2)].has_answered);
+        assert!(updated(&nodes, &met, &[], |_| Described::default())[&NodeId(2)].has_answered);
         let released = parse("hermod-nodes 1\n0000000000000002 3 10.0.0.2:8899 met\n").unwrap();
         assert_eq!(released[&NodeId(2)], KnownNode { name: None, ..nodes[&NodeId(2)].clone() });
+    }
+
+    #[test]
+    fn nodes_that_have_responded_at_the_same_time_share_their_name_until_it_changes() {
+        let dir = tempfile::tempdir().unwrap();
+        let named = |name: &str| Described { name: Some(name.to_owned()), ..Described::default() };
+        let describe = |node: NodeId| named(if node == NodeId(1) { "a" } else { "b" });
+        let sharing = |nodes: &KnownNodes| nodes.values().map(|node| node.shares_name).collect::<Vec<_>>();
+        let mut met = members(&[(1, 1, MemberState::Alive), (2, 2, MemberState::Alive), (3, 3, MemberState::Alive)]);
+        met.nodes.get_mut(&NodeId(3)).unwrap().rpc = Some(true);
+        let replacing = updated(&KnownNodes::new(), &met, &[], describe);
+        assert_eq!(sharing(&replacing), [false, false], "gossip may not have noticed the death of node 2 yet");
+        met.nodes.get_mut(&NodeId(2)).unwrap().rpc = Some(true);
+        write(dir.path(), &updated(&replacing, &met, &[], describe)).unwrap();
+        let stored = KnownNodesFile::open(dir.path()).nodes().all();
+        met.nodes.get_mut(&NodeId(2)).unwrap().rpc = Some(false);
+        assert_eq!(sharing(&updated(&stored, &met, &[], describe)), [true, true]);
+        assert_eq!(sharing(&updated(&stored, &met, &[], |node| named(&node.to_string()))), [false, false]);
     }
 }

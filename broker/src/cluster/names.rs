@@ -4,7 +4,7 @@
 use super::facts::{ABOUT, decode_pairs, encode_pairs};
 use super::known_nodes::KnownNodes;
 use base_cluster::{Cluster, Facts};
-use base_kv_api::balance::Landscape;
+use base_kv_api::balance::{Landscape, NodeView, REGION};
 use base_types::NodeId;
 use node_config::NodeConfig;
 use parking_lot::Mutex;
@@ -31,6 +31,17 @@ impl Described {
     pub(crate) fn of(config: &NodeConfig) -> Self {
         let name = config.cluster.name.as_ref().map(|name| name.as_str().to_owned());
         Self { name, labels: config.cluster.labels.all().clone() }
+    }
+
+    pub(super) fn of_view(node: &NodeView) -> Self {
+        Self { name: node.name.clone(), labels: node.labels.clone() }
+    }
+
+    /// Returns whether two nodes have the same name, and are not known to be in different regions. Regions are often
+    /// set up from the same template.
+    pub(super) fn is_namesake_of(&self, other: &Self) -> bool {
+        let regions = self.labels.get(REGION).zip(other.labels.get(REGION));
+        self.name.is_some() && self.name == other.name && regions.is_none_or(|(mine, theirs)| mine == theirs)
     }
 
     /// Shares the name and the labels with the other nodes by gossip.

@@ -2,9 +2,11 @@
 //! down ever since it joined the cluster.
 
 use super::control::Control;
+use super::known_nodes::KnownNodes;
+use super::names::Described;
 use super::status::{Status, is_available};
 use base_kv_api::NEWEST_LOG_FORMAT;
-use base_kv_api::balance::{Landscape, Liveness, RegionState};
+use base_kv_api::balance::{Landscape, Liveness, NodeView, RegionState};
 use base_kv_balance::{BalancerKind, Diagnosis, RangeHealth, ReplicaCnt, other_settings};
 use base_types::NodeId;
 use management::Condition;
@@ -28,10 +30,9 @@ impl Status {
                 self.declare_gone(run);
             }
         };
-        let (live, down): (Vec<_>, Vec<_>) = landscape.nodes.values().partition(|it| it.liveness == Liveness::Alive);
-        let namesakes = down.iter().filter(|old| old.name.is_some() && live.iter().any(|new| new.name == old.name));
+        let replaced = replaced_by_name(&landscape, &self.known_nodes.all()).into_iter();
         let (met, mut remembered): (BTreeSet<_>, BTreeSet<_>) =
-            namesakes.map(|old| old.run.node).partition(|node| self.cluster.members().borrow().get(*node).is_some());
+            replaced.partition(|node| self.cluster.members().borrow().get(*node).is_some());
         if !remembered.is_empty() {
             let ranges = self.controls.iter().flat_map(|control| control.diagnosis().ranges);
             let voters: BTreeSet<NodeId> = ranges.flat_map(|range| range.voters.into_values()).collect();
@@ -59,7 +60,8 @@ impl Status {
     /// Returns the predecessors of this node that vote in a range in which it has no committed vote.
     fn predecessors(&self, diagnoses: &[Diagnosis]) -> BTreeSet<NodeId> {
         let (members, known) = (self.cluster.members().borrow().clone(), self.known_nodes.all());
-        let name = self.configured_name(members.me);
+        let facts = self.cluster.facts().borrow().clone();
+        let me = self.names.of(members.me, &facts);
         let is_predecessor = |node: &NodeId| {
             let member = members.get(*node);
             // Gossip takes some seconds to notice a death, so only a response proves that a node has outlived this
@@ -67,7 +69,7 @@ impl Status {
             let has_answered = member.is_some_and(|member| member.rpc == Some(true))
                 || known.get(node).is_some_and(|known| known.has_answered);
             let is_down = member.is_none_or(|member| !member.state.is_live());
-            !has_answered || is_down && name.is_some() && self.configured_name(*node) == name
+            !has_answered || is_down && self.names.of(*node, &facts).is_namesake_of(&me)
         };
         diagnoses.iter().flat_map(|diagnosis| voters_without(members.me, diagnosis)).filter(is_predecessor).collect()
     }
@@ -97,6 +99,15 @@ impl Status {
     }
 }
 
+/// Returns the nodes that are down, and whose name a new node has.
+fn replaced_by_name(landscape: &Landscape, known: &KnownNodes) -> Vec<NodeId> {
+    let (live, down): (Vec<_>, Vec<_>) = landscape.nodes.values().partition(|it| it.liveness == Liveness::Alive);
+    let live: Vec<_> = live.into_iter().map(Described::of_view).collect();
+    let has_namesake = |old: &NodeView| live.iter().any(|new| new.is_namesake_of(&Described::of_view(old)));
+    let namesakes = down.into_iter().filter(|old| has_namesake(old)).map(|old| old.run.node);
+    namesakes.filter(|node| known.get(node).is_none_or(|known| !known.shares_name)).collect()
+}
+
 /// Returns the other voters of the ranges in which the node `me` has no committed vote.
 fn voters_without(me: NodeId, diagnosis: &Diagnosis) -> BTreeSet<NodeId> {
     let votes =
@@ -118,9 +129,43 @@ fn uses_defaults(control: &Control, options: &[&str]) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::cluster::known_nodes::{KnownNode, LastSeen};
+    use base_kv_api::balance::REGION;
     use base_kv_api::{RangeId, ReplicaId};
     use base_kv_balance::{Problem, ProblemKind};
+    use base_types::{Incarnation, NodeRun};
     use std::collections::BTreeMap;
+
+    #[test]
+    fn a_name_replaces_a_node_only_in_its_region_and_unless_both_have_run_together() {
+        let run = |id| NodeRun { node: NodeId(id), incarnation: Incarnation(1) };
+        let replaced = |region: Option<&str>, shares_name| {
+            let view = |id, liveness, region: Option<&str>| NodeView {
+                name: Some("hermod-0".to_owned()),
+                labels: region.map(|region| (REGION.to_owned(), region.to_owned())).into_iter().collect(),
+                liveness,
+                ..NodeView::unknown(run(id))
+            };
+            let nodes = [view(1, Liveness::Alive, Some("east")), view(2, Liveness::Dead(Duration::ZERO), region)];
+            let landscape = Landscape {
+                nodes: nodes.map(|node| (node.run.node, node)).into(),
+                ..Landscape::alone(run(1), "inbox", Vec::new())
+            };
+            let known = KnownNode {
+                run: run(2),
+                addr: ([127, 0, 0, 1], 1).into(),
+                last_seen: LastSeen::Met,
+                name: None,
+                shares_name,
+                has_answered: true,
+                layout: mqtt_auth::Layout::default(),
+            };
+            replaced_by_name(&landscape, &[(NodeId(2), known)].into()) == [NodeId(2)]
+        };
+        assert!(replaced(Some("east"), false) && replaced(None, false));
+        assert!(!replaced(Some("west"), false));
+        assert!(!replaced(Some("east"), true));
+    }
 
     /// After a recovery, the survivor is a voter of a range whose voters are changing.
     #[test]
