@@ -203,7 +203,8 @@ fn a_node_with_an_old_number_of_voters_takes_no_votes_away() -> io::Result<()> {
     cluster.wait_whole(LIMIT)?;
     wait_until("the status names the option of the node", LIMIT, || {
         let notes = reported(&cluster, 0, "notes");
-        Ok(notes.matches("has votersPerRange=1 for ReplicaCntBalancer, but other nodes have 3").count() == STORES.len())
+        Ok(notes.matches("has votersPerRange=1 for ReplicaCntBalancer, but other nodes have votersPerRange=3").count()
+            == STORES.len())
     })?;
     let nodes = json(&cluster, 2, "/cluster")?["nodes"].as_array().cloned().unwrap_or_default();
     let others = nodes.iter().filter(|node| node["me"] != true).filter_map(|node| node["id"].as_str());

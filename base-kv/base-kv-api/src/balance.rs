@@ -54,13 +54,24 @@ impl Landscape {
         }
     }
 
+    /// Returns the value of `spreadVotersOver` that more than half of the nodes report, if there is one. An empty value
+    /// spreads nothing. Nodes that are down count too, so that an outage does not change the result.
+    #[must_use]
+    pub fn spread_label(&self) -> Option<&str> {
+        let nodes = || self.nodes.values().filter(|node| !matches!(node.liveness, Liveness::Removed(_)));
+        let mut labels: Vec<&str> = nodes().filter_map(|node| Some(node.settings.get(SPREAD_OVER)?.as_str())).collect();
+        labels.sort_unstable();
+        let half = nodes().count() / 2;
+        labels.chunk_by(|a, b| a == b).find(|same| same.len() > half).map(|same| same[0])
+    }
+
     /// Sets [`NodeView::region`] of all nodes, for a cluster whose active region has this name.
     pub fn set_active_region(&mut self, name: &str) {
-        let spreads = |node: &NodeView| {
-            let label = node.settings.get("ReplicaCntBalancer.spreadVotersOver");
-            node.liveness == Liveness::Alive && label.is_some_and(|label| label == REGION)
+        let wants = |node: &NodeView| {
+            node.liveness == Liveness::Alive && node.settings.get(SPREAD_OVER).is_some_and(|label| label == REGION)
         };
-        let other = if self.nodes.values().any(spreads) { RegionState::Voting } else { RegionState::Standby };
+        let spreads = self.spread_label().map_or_else(|| self.nodes.values().any(wants), |label| label == REGION);
+        let other = if spreads { RegionState::Voting } else { RegionState::Standby };
         for node in self.nodes.values_mut() {
             node.region = if node.region_name() == Some(name) { RegionState::Active } else { other };
         }
@@ -69,6 +80,7 @@ impl Landscape {
 
 /// Label of a node that names its region.
 pub const REGION: &str = "region";
+const SPREAD_OVER: &str = "ReplicaCntBalancer.spreadVotersOver";
 
 /// Part that the region of a node has in the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

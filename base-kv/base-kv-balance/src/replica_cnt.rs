@@ -161,13 +161,14 @@ impl Policy {
             let own = i64::try_from(own.as_secs()).unwrap_or(i64::MAX);
             Duration::from_secs(number(option, own, own).unsigned_abs())
         };
+        let label = landscape.spread_label().or(self.spread_over.as_deref());
         Self {
             voters: agreed_voters(landscape, led, self.voters),
             learners: if learners == ALL { is_spread(landscape).then_some(0) } else { usize::try_from(learners).ok() },
             dead_after: time(ReplicaCnt::DEAD_AFTER, self.dead_after),
             left_after: time(ReplicaCnt::LEFT_AFTER, self.left_after),
             copies: is_spread(landscape),
-            spread_over: self.spread_over.clone(),
+            spread_over: label.filter(|label| !label.is_empty()).map(str::to_owned),
         }
     }
 }

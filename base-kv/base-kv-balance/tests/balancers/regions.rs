@@ -1,7 +1,7 @@
 //! Tests the decisions of the balancers in a cluster with an active region.
 
 use crate::policies::{RANGE, add, change, is_quiet, leader, node, on, range, replica_cnt, seconds};
-use base_kv_api::balance::{Balancer, Command, Decision, Landscape, Liveness, REGION};
+use base_kv_api::balance::{Balancer, Command, Decision, Landscape, Liveness, REGION, RegionState};
 use base_kv_balance::{RangeLeader, RangeSplit, diagnose};
 use base_types::NodeId;
 
@@ -72,6 +72,25 @@ fn standby_nodes_neither_divide_the_sessions_nor_count_as_missing_voters() {
     let mut split = RangeSplit::new((8..16).collect(), 4);
     assert!([0, 60].iter().all(|at| is_quiet(&split.balance(seconds(*at), &landscape))));
     assert_eq!(diagnose(&with_active(range(5, &[4, 5], &[1, 2, 3]), "west"), 3).problems, []);
+}
+
+#[test]
+fn a_minority_that_spreads_voters_does_not_end_the_standby() {
+    let west = |spreading: u64, dead: u64| {
+        let mut landscape = range(6, &[1, 2, 3], &[4, 5, 6]);
+        for id in 1..=6 {
+            let label = if id <= spreading { REGION } else { "" };
+            node(&mut landscape, id)
+                .settings
+                .insert("ReplicaCntBalancer.spreadVotersOver".to_owned(), label.to_owned());
+        }
+        node(&mut landscape, dead).liveness = Liveness::Dead(seconds(1));
+        with_active(landscape, "east").nodes[&NodeId(5)].region
+    };
+    for dead in [2, 6] {
+        assert_eq!([west(1, dead), west(2, dead)], [RegionState::Standby; 2]);
+        assert_eq!([west(3, dead), west(4, dead)], [RegionState::Voting; 2]);
+    }
 }
 
 #[test]

@@ -132,8 +132,8 @@ impl Control {
         let note = |OtherSetting { node, option, value, usual }| {
             let (balancer, option) = option.split_once('.').unwrap_or(("", &option));
             format!(
-                "node {} has {option}={value} for {balancer}, but other nodes have {usual}; change its configuration, or \
-                 set the value for all nodes: `hermod balancer set {} {}`",
+                "node {} has {option}={value} for {balancer}, but other nodes have {option}={usual}; change its \
+                 configuration, or set the value for all nodes: `hermod balancer set {} {}`",
                 self.name_of(node),
                 shell(balancer),
                 shell(&format!("{option}={usual}"))
