@@ -1,7 +1,8 @@
 //! Keeps a message that moves between two session ranges in its old queue until the standby regions have the new one.
 //!
 //! Each range replicates on its own. A standby that had the deletion without the insert would lose the message in a
-//! promotion, however long before the recovery point it was acknowledged.
+//! promotion, however long before the recovery point it was acknowledged. A promotion may have to use any replica of a
+//! range, so all of them must have the insert, except those that are far behind.
 
 use crate::agent::{Agent, Site};
 use crate::{LAG_MAX, LAYOUT, SESSIONS};
@@ -29,6 +30,9 @@ const WAITING_CALLS: usize = 256;
 /// Time limit for an answer. It lets a node report its other replicas when one of them has timed out.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_AFTER: Duration = Duration::from_millis(100);
+
+/// Replicas of session ranges that have caught up during a round, each as its node and range.
+type Confirmed = BTreeSet<(NodeId, u64)>;
 
 /// All handovers that wait at the same time share one round of calls to the standby regions.
 pub(crate) struct Handovers {
@@ -111,8 +115,7 @@ impl Agent {
         loop {
             handovers.wanted.notified().await;
             let round = handovers.begun.fetch_add(1, Ordering::SeqCst) + 1;
-            // The session ranges that each region has confirmed in this round.
-            let mut confirmed: BTreeMap<String, BTreeSet<u64>> = BTreeMap::new();
+            let mut confirmed = BTreeMap::new();
             while !self.ask_regions(site, &mut confirmed).await {
                 sleep(RETRY_AFTER).await;
             }
@@ -120,37 +123,38 @@ impl Agent {
         }
     }
 
-    /// Returns whether all regions to wait for have confirmed all ranges.
-    async fn ask_regions(&self, site: &impl Site, confirmed: &mut BTreeMap<String, BTreeSet<u64>>) -> bool {
+    /// Returns whether all regions to wait for have confirmed the round.
+    async fn ask_regions(&self, site: &impl Site, confirmed: &mut BTreeMap<String, Confirmed>) -> bool {
         let Some(regions) = self.handovers.awaited(self.has_lag_limit()) else { return false };
         for region in regions {
-            let ranges = confirmed.entry(region.clone()).or_default();
-            self.ask_region(site, &region, ranges).await;
-            if !has_all_ranges(ranges) {
+            if !self.ask_region(site, &region, confirmed.entry(region.clone()).or_default()).await {
                 return false;
             }
         }
         true
     }
 
-    /// Asks the live nodes of a region to catch up, and adds the ranges in which one of them has.
-    async fn ask_region(&self, site: &impl Site, region: &str, ranges: &mut BTreeSet<u64>) {
-        let Some(landscape) = site.landscape(SESSIONS) else { return };
+    /// Asks the live nodes of a region to catch up, and adds the replicas that have. Returns whether these suffice.
+    async fn ask_region(&self, site: &impl Site, region: &str, confirmed: &mut Confirmed) -> bool {
+        let Some(landscape) = site.landscape(SESSIONS) else { return false };
         let ask = async |node: NodeId| {
             if node == landscape.me {
-                return self.catch_up().await;
+                return (node, self.catch_up().await);
             }
             let answer = self.parts.mesh.call(node, Lane::Data, Service::CATCH_UP, Bytes::new(), ANSWER_TIMEOUT).await;
-            answer.ok().and_then(|answer| serde_json::from_slice(&answer).ok()).unwrap_or_default()
+            (node, answer.ok().and_then(|answer| serde_json::from_slice(&answer).ok()).unwrap_or_default())
         };
+        let recent = self.lags.recent_replicas(&landscape, region);
+        let is_missing =
+            |node: &NodeId| !has_all_ranges(confirmed) || recent.difference(confirmed).any(|(home, _)| home == node);
         let is_there = |node: &&NodeView| node.liveness == Liveness::Alive && node.region_name() == Some(region);
-        let mut answers: FuturesUnordered<_> =
-            landscape.nodes.values().filter(is_there).map(|node| ask(node.run.node)).collect();
-        while !has_all_ranges(ranges)
-            && let Some(answer) = answers.next().await
-        {
-            ranges.extend(answer);
+        let nodes = landscape.nodes.values().filter(is_there).map(|node| node.run.node);
+        let mut answers: FuturesUnordered<_> = nodes.filter(is_missing).map(ask).collect();
+        while !has_all_ranges(confirmed) || !recent.is_subset(confirmed) {
+            let Some((node, ranges)) = answers.next().await else { return false };
+            confirmed.extend(ranges.into_iter().map(|range| (node, range)));
         }
+        true
     }
 
     pub(crate) async fn answer_handovers(&self) {
@@ -173,8 +177,8 @@ impl Agent {
     }
 }
 
-fn has_all_ranges(ranges: &BTreeSet<u64>) -> bool {
-    LAYOUT.spread.clone().all(|id| ranges.contains(&id))
+fn has_all_ranges(confirmed: &Confirmed) -> bool {
+    LAYOUT.spread.clone().all(|id| confirmed.iter().any(|(_, range)| *range == id))
 }
 
 #[cfg(test)]

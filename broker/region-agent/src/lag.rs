@@ -5,7 +5,7 @@
 //! gossip, with the current time of the same clock. So the lag needs no comparison of two clocks.
 
 use crate::agent::{Agent, Site};
-use crate::{LAYOUT, ROUTES, SESSIONS, STORES};
+use crate::{LAG_MAX, LAYOUT, ROUTES, SESSIONS, STORES};
 use base_kv::RangeSpec;
 use base_kv_api::RangeClient;
 use base_kv_api::balance::{Landscape, Liveness, NodeView, RegionState, ReplicaView};
@@ -63,7 +63,20 @@ impl Lags {
         self.own.lock().map(|(lag, at)| lag.saturating_add(millis(at.elapsed())))
     }
 
-    /// Describes a replica on a running node. Also returns its lag.
+    /// Returns the replicas of the spread session ranges in a region that are at most [`LAG_MAX`] behind, each as its
+    /// node and range. Those of nodes that have just gone down are included, because a promotion may still use them.
+    pub(crate) fn recent_replicas(&self, sessions: &Landscape, region: &str) -> BTreeSet<(NodeId, u64)> {
+        let may_return = |node: &&NodeView| !matches!(node.liveness, Liveness::Removed(_));
+        let nodes = sessions.nodes.values().filter(may_return).filter(|node| node.region_name() == Some(region));
+        nodes
+            .flat_map(|node| node.replicas.iter().map(move |view| (node, view)))
+            .filter(|(_, view)| LAYOUT.spread.contains(&view.range.id))
+            .filter(|(node, view)| self.holding(sessions, node, view).1.is_some_and(|lag| lag <= millis(LAG_MAX)))
+            .map(|(node, view)| (node.run.node, view.range.id))
+            .collect()
+    }
+
+    /// Describes a replica. Also returns its lag.
     fn holding(&self, landscape: &Landscape, node: &NodeView, view: &ReplicaView) -> (Holding, Option<u64>) {
         let (reports, id) = (self.reports.lock(), view.replica.to_string());
         let report = reports.get(&node.run.node);
@@ -182,7 +195,10 @@ impl Agent {
             let nodes = stores.iter().take(1).flat_map(|landscape| landscape.nodes.values());
             let standbys =
                 nodes.filter(|it| it.region == RegionState::Standby && !matches!(it.liveness, Liveness::Removed(_)));
-            let standbys: BTreeSet<&str> = standbys.filter_map(NodeView::region_name).collect();
+            // The target of a switch can be promoted too, and may lag until it has all votes.
+            let target = self.with_record(|it| it.plan.active.clone().filter(|_| it.plan.phase == Phase::Moving));
+            let standbys: BTreeSet<&str> =
+                standbys.filter_map(NodeView::region_name).chain(target.as_deref()).collect();
             let copies: Vec<_> = standbys.into_iter().map(|it| (it, self.copy_in(it, &stores).ok())).collect();
             let has_seals = |copy: &Option<RegionCopy>| copy.is_some_and(|copy| copy.division != Division::Single);
             self.parts.inbox.keep_single_range(!copies.iter().all(|(_, copy)| has_seals(copy)));
@@ -210,5 +226,50 @@ impl Agent {
             let known = before.remove(&shared.run().node).filter(|(known, _)| *known == now);
             reports.insert(shared.run().node, known.unwrap_or((now, Instant::now())));
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use base_kv_api::balance::{REGION, Role};
+    use base_kv_api::{RangeId, ReplicaId};
+    use base_types::{Incarnation, NodeRun};
+
+    #[tokio::test(start_paused = true)]
+    async fn a_replica_of_a_silent_node_is_recent_until_it_is_far_behind() {
+        let (run, replica) =
+            (NodeRun { node: NodeId(1), incarnation: Incarnation(1) }, ReplicaId { store: 1, counter: 1 });
+        let view = ReplicaView {
+            range: RangeId { id: 9, lineage: 1, epoch: 0 },
+            replica,
+            role: Role::Learner,
+            term: 1,
+            leader: None,
+            config: 1,
+            changing: false,
+            voters: BTreeMap::new(),
+            learners: BTreeMap::new(),
+            last: (1, 1),
+            committed: 1,
+            applied: 1,
+            matched: BTreeMap::new(),
+            working_since: None,
+            fault: None,
+        };
+        let mut sessions = Landscape::alone(run, SESSIONS, vec![view]);
+        for node in sessions.nodes.values_mut() {
+            node.labels.insert(REGION.to_owned(), "west".to_owned());
+            node.liveness = Liveness::Dead(Duration::ZERO);
+        }
+        let lags = Lags::default();
+        assert_eq!(lags.recent_replicas(&sessions, "west"), [].into(), "it has never caught up");
+        let progress = Progress { at: 5_000, complete_before: [(replica.to_string(), 4_900)].into(), parts: None };
+        lags.reports.lock().insert(run.node, (progress, Instant::now()));
+        sleep(LAG_MAX / 2).await;
+        assert_eq!(lags.recent_replicas(&sessions, "west"), [(run.node, 9)].into());
+        assert_eq!(lags.recent_replicas(&sessions, "east"), [].into());
+        sleep(LAG_MAX / 2).await;
+        assert_eq!(lags.recent_replicas(&sessions, "west"), [].into());
     }
 }

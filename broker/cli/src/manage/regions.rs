@@ -189,8 +189,8 @@ fn loss(name: &str, promotion: &Promotion) -> String {
     };
     let changes = promotion.last_change_millis.map(|at| format!("Note that {}.\n", later_changes_lost(at)));
     format!(
-        "{known} messages, subscriptions, sessions, users and bans may be missing. If the region was over 30 s behind \
-         without a lag limit, so may older messages that a shared subscription has passed to another member since. \
+        "{known} messages, subscriptions, sessions, users and bans may be missing. If a replica was over 30 s behind, \
+         so may older messages that a shared subscription has passed to another member since. \
          Messages that were under way or delivered since may come again, also with QoS 2.\n{}",
         changes.unwrap_or_default()
     )
