@@ -4,6 +4,7 @@ use crate::RuleText;
 use crate::pattern::{Pattern, Widened, substitute};
 use crate::permissions::{Compiled, Entry, FilterEntry, Filters, Kinds};
 use bytestring::ByteString;
+use std::collections::BTreeSet;
 
 /// Action that an access rule allows or denies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -69,12 +70,24 @@ impl RuleList {
         self.0.iter().any(|rule| !rule.users.is_empty() || has_placeholder(rule))
     }
 
-    /// Returns whether a rule may deny a part of a subscription that a later rule allows. Wildcards don't match the
-    /// first level of a `$` topic.
+    /// Returns whether a rule may deny a part of a subscription that a later rule allows.
     pub(crate) fn denies_parts(&self) -> bool {
-        let denies = |rule: &Rule| !rule.allow && !rule.is_exact && rule.topics.iter().any(|it| !it.starts_with('$'));
-        let reading = self.0.iter().filter(|rule| rule.actions.contains(&Action::Subscribe));
-        reading.skip_while(|rule| !denies(rule)).any(|rule| rule.allow)
+        // Wildcards don't match the first level of a `$` topic, so each such level is a tree of its own.
+        fn tree(topic: &str) -> &str {
+            topic.split('/').next().filter(|level| level.starts_with('$')).unwrap_or_default()
+        }
+        let mut denied = BTreeSet::new();
+        let mut reading = self.0.iter().filter(|rule| rule.actions.contains(&Action::Subscribe));
+        reading.any(|rule| {
+            let mut topics = rule.topics.iter();
+            if rule.allow {
+                return topics.any(|topic| denied.contains(tree(topic)));
+            }
+            // An exact filter with wildcards is no message's topic.
+            denied
+                .extend(topics.filter(|topic| !rule.is_exact || !topic.contains(['+', '#'])).map(|topic| tree(topic)));
+            false
+        })
     }
 
     /// Returns whether the first `connect` rule for a client allows, and the number of that rule.

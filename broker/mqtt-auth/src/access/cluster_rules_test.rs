@@ -124,6 +124,9 @@ fn an_exact_rule_applies_to_one_filter_and_not_to_those_within_it() {
 fn queues_are_filtered_if_a_rule_can_deny_a_part_of_an_allowed_subscription() {
     for (rules, filters) in [
         ("{deny: subscribe, topics: 'a/staff/#'}, {allow: all, topics: 'a/#'}", true),
+        ("{deny: subscribe, topics: $aws/secret}, {allow: all, topics: '$aws/#'}", true),
+        ("{deny: subscribe, topics: a/secret, exact: true}, {allow: all, topics: 'a/#'}", true),
+        ("{deny: subscribe, topics: '$SYS/#'}, {allow: all, topics: '$aws/#'}", false),
         ("{allow: all, topics: 'a/#'}, {deny: all, topics: '#'}", false),
         ("{deny: publish, topics: 'a/staff/#'}, {allow: all, topics: 'a/#'}", false),
         (
