@@ -148,6 +148,9 @@ fn parse_topic(number: u32, text: &str) -> Result<Line, String> {
     let (word, rest) = split_word(text);
     let (access, topic) = match (word, rest) {
         ("", _) => return Err("the topic is missing".to_owned()),
+        (topic, "") if topic.strip_prefix("deny").is_some_and(|rest| rest.starts_with(char::is_whitespace)) => {
+            return Err(format!("{topic:?} would be allowed as a topic: put a plain space after deny"));
+        }
         (topic, "") => (Access::Both, topic),
         ("read", topic) => (Access::Read, topic),
         ("write", topic) => (Access::Write, topic),
@@ -275,5 +278,13 @@ mod tests {
         for yaml in ["rules:\n- allow: all\n  topics: user x\n", "", "rules: [{allow: all, topics: a}]", "users: a"] {
             assert!(!AclFile::is_one(yaml), "{yaml}");
         }
+    }
+
+    #[test]
+    fn deny_before_other_whitespace_than_a_space_is_refused() {
+        for line in ["topic deny\tdoor", "pattern deny\u{a0}door/%c", "topic deny\tfront door"] {
+            assert!(AclFile::parse(&format!("topic #\n{line}\n")).is_err(), "{line}");
+        }
+        assert_eq!(rights(&of("topic denying\ttabs", "c", None), "denying\ttabs"), "rw");
     }
 }
