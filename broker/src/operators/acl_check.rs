@@ -51,13 +51,21 @@ fn principal(query: &AclQuery, access: &Access) -> Result<Principal, AskError> {
 impl Nodes {
     pub(super) fn check_acl(&self, query: &AclQuery) -> Result<AclDecision, AskError> {
         let (client, attempt) = (principal(query, &self.node.access)?, attempt(query)?);
-        let access = match &query.listener {
-            Some(name) if self.listeners.iter().any(|listener| listener.name == *name) => self.node.access.at(name),
-            Some(name) => {
-                let known = self.listeners.iter().map(|listener| listener.name.as_str()).collect::<Vec<_>>().join(", ");
-                return Err(AskError::absent(format!("this node has no listener {name:?}; it has {known}")));
+        let names: Vec<&str> = self.listeners.iter().map(|listener| listener.name.as_str()).collect();
+        let access = match (query.listener.as_deref(), &names[..]) {
+            (Some(name), _) if names.contains(&name) => self.node.access.at(name),
+            (Some(name), _) => {
+                return Err(AskError::absent(format!(
+                    "this node has no listener {name:?}; it has {}",
+                    names.join(", ")
+                )));
             }
-            None => &*self.node.access,
+            (None, [only]) => self.node.access.at(only),
+            (None, [_, _, ..]) if !self.node.access.is_used() => {
+                let names = names.join(", ");
+                return Err(refused(format!("each listener has its own users or rules, so name one of them: {names}")));
+            }
+            (None, _) => &*self.node.access,
         };
         self.metadata.view().read(|_| Ok(())).map_err(|error| AskError::Failed(error.to_string()))?;
         let client_id = client.client.as_str().to_owned();

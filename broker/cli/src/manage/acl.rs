@@ -62,7 +62,7 @@ struct Check {
     /// Tenant of the user. Default: the default tenant
     #[arg(long, value_name = "NAME")]
     tenant: Option<String>,
-    /// Listener that the client connects to. Default: one without its own users or rules
+    /// Listener that the client connects to. Default: the only one, or one without its own users or rules
     #[arg(long, value_name = "NAME")]
     listener: Option<String>,
     /// QoS of the message or subscription

@@ -89,6 +89,12 @@ impl Access {
         self.listeners.iter().find(is_it).unwrap_or(self)
     }
 
+    /// Returns whether any listener has these users and rules. Those of the node are unused if each has its own.
+    #[must_use]
+    pub fn is_used(&self) -> bool {
+        self.is_used
+    }
+
     /// Returns whether clients of this listener can have user names.
     #[must_use]
     pub fn names_clients(&self) -> bool {
