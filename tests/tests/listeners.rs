@@ -72,3 +72,54 @@ fn each_listener_has_its_own_users_rules_and_limit() -> io::Result<()> {
     Client::connect(field, &ann(Connect::clean(Level::V5, "third")))?;
     Ok(())
 }
+
+#[test]
+fn a_suspended_user_queues_what_its_listener_allows_although_another_one_admits_it() -> io::Result<()> {
+    let directory = TempDir::new()?;
+    let file = |name: &str| directory.path().join(name).display().to_string();
+    let allow = |first: &str| fs::write(file("lan"), format!("rules: [{first}{{allow: all, topics: '#'}}]"));
+    allow("")?;
+    fs::write(file("users"), format!("ann:{HASH}\n"))?;
+    fs::write(file("field"), "rules: [{deny: all, topics: public/drafts}, {allow: all, topics: 'public/#'}]")?;
+    let (lan, field) = (free_port()?, free_port()?);
+    let listener = |name: &str, port| {
+        format!("  {name}: {{ port: {port}, auth: {{ usersFile: {}, aclFile: {} }} }}\n", file("users"), file(name))
+    };
+    let server = format!("listeners:\n{}{}", listener("lan", lan), listener("field", field));
+    let mut node = Node::start(NodeSetup { server, ..NodeSetup::default() })?;
+    let (session, mqtt) = (ann(Connect::persistent(Level::V5, "phone")), node.mqtt());
+    let mut load = |first: &str, is_admitted: bool| {
+        allow(first)?;
+        node.daemon().signal(rustix::process::Signal::HUP)?;
+        let probe = ann(Connect::clean(Level::V5, "probe"));
+        wait_until("the file is loaded", LIMIT, || Ok(Client::connect(loopback(lan), &probe).is_ok() == is_admitted))
+    };
+    let mut phone = Client::connect(loopback(lan), &session)?;
+    assert_eq!(phone.subscribe("orders", 1)?, 1);
+    load("{deny: connect, users: ann}, ", false)?;
+    phone.closed()?;
+    let mut office = Client::connect(mqtt, &Connect::clean(Level::V5, "office"))?;
+    for _ in 0..20 {
+        assert_eq!(office.publish("orders", "queued", 1, false)?, 0);
+    }
+    load("", true)?;
+    assert_eq!(Client::connect(loopback(lan), &session)?.messages(20)?.len(), 20);
+    Ok(())
+}
+
+#[test]
+fn acl_check_never_answers_with_rules_that_no_listener_has() -> io::Result<()> {
+    let directory = TempDir::new()?;
+    let rules = directory.path().join("rules");
+    fs::write(&rules, "rules: [{allow: all, topics: 'public/#'}]")?;
+    let own = format!("tcpListener.auth.aclFile={}", rules.display());
+    let arguments = [&*own, "wsListener.enable=false"].map(|setting| format!("-DmqttServiceConfig.server.{setting}"));
+    let second =
+        format!("listeners: {{ field: {{ port: {}, auth: {{ aclFile: {} }} }} }}\n", free_port()?, rules.display());
+    for (server, wanted) in [(String::new(), "rule 1, line 1"), (second, "name one of them")] {
+        let node = Node::start(NodeSetup { server, arguments: arguments.to_vec(), ..NodeSetup::default() })?;
+        let (_, text) = node.run(&["acl", "check", "publish", "public/door"])?;
+        assert!(text.contains(wanted), "{text}");
+    }
+    Ok(())
+}

@@ -32,6 +32,11 @@ struct Known {
     clients: HashMap<ClientKey, (ByteString, SessionRules, Vec<Permissions>)>,
 }
 
+/// Returns whether no listener admits a client with these permissions.
+fn is_shut_out(rights: &[Permissions]) -> bool {
+    !rights.iter().any(Permissions::may_connect)
+}
+
 impl Node {
     /// Sets the function that puts the users, rules and bans in this node's replica into force, and returns whether it
     /// could. Only the first call has an effect.
@@ -186,7 +191,7 @@ impl Node {
             return false;
         }
         self.ownership(&id, incarnation).is_some_and(|session| {
-            self.is_banned(&id, &session.owner) || !is_connected && self.check_receiver(&id, &session, <[_]>::is_empty)
+            self.is_banned(&id, &session.owner) || !is_connected && self.check_receiver(&id, &session, is_shut_out)
         })
     }
 
@@ -194,9 +199,10 @@ impl Node {
     pub(crate) fn is_revoked_member(&self, tenant: &TenantId, member: &InboxMatch, shared: &SharedFilter) -> bool {
         let id = ClientKey { tenant: tenant.clone(), client: member.client.clone() };
         let session = self.ownership(&id, member.incarnation).filter(|it| it.rules != SessionRules::OfLogin);
-        let revokes = |it: &Permissions| it.revokes(&SubscriptionFilter::Shared(shared.clone()), member.options.qos);
+        let filter = SubscriptionFilter::Shared(shared.clone());
+        let revokes = |it: &Permissions| !it.may_connect() || it.revokes(&filter, member.options.qos);
         session.is_some_and(|session| {
-            self.check_receiver(&id, &session, |rights| !rights.is_empty() && rights.iter().all(revokes))
+            self.check_receiver(&id, &session, |rights| !is_shut_out(rights) && rights.iter().all(revokes))
                 && !self.is_connected(tenant, &id.client)
         })
     }
@@ -220,7 +226,7 @@ impl Node {
         if session.rules == SessionRules::Unknown && self.is_connected(tenant, client) {
             session.rules = SessionRules::OfLogin;
         }
-        let allows = |rights: &[Permissions]| rights.is_empty() || rights.iter().any(|it| it.may_receive(topic));
+        let allows = |rights: &[Permissions]| is_shut_out(rights) || rights.iter().any(|it| it.may_receive(topic));
         // A connection that changes the rules of a session sets its routes again, see `Shard::renew_routes`.
         let is_outdated = || self.inbox.is_spread() && self.dist.has_newer_connection(&id, session.version.into());
         self.check_receiver(&id, &session, allows) || is_outdated()
@@ -232,7 +238,7 @@ impl Node {
         self.inbox.ownership(id).filter(|session| session.version.incarnation == incarnation)
     }
 
-    /// Calls `check` with all permissions with which the client of a persistent session could connect.
+    /// Calls `check` with the permissions of a persistent session's client at each listener, even if that refuses it now.
     fn check_receiver(&self, id: &ClientKey, session: &Ownership, check: impl Fn(&[Permissions]) -> bool) -> bool {
         let generation = self.access.generation_of_all();
         {
@@ -260,7 +266,7 @@ impl Node {
             let stored = if is_by_name { access.by_name(&it) } else { access.of_stored(&it) };
             [stored, access.of_unlisted(&it, may_have_rules)].concat()
         };
-        let rights: Vec<_> = names.into_iter().flat_map(of_name).filter(Permissions::may_connect).collect();
+        let rights: Vec<_> = names.into_iter().flat_map(of_name).collect();
         let result = check(&rights);
         let mut known = self.rights.0.write();
         if known.generation != generation || known.clients.len() >= CLIENTS_MAX {
