@@ -238,7 +238,7 @@ impl Node {
         self.inbox.ownership(id).filter(|session| session.version.incarnation == incarnation)
     }
 
-    /// Calls `check` with the permissions of a persistent session's client at each listener, even if that refuses it now.
+    /// Calls `check` with the permissions of a session's client at each listener, even if that refuses it now.
     fn check_receiver(&self, id: &ClientKey, session: &Ownership, check: impl Fn(&[Permissions]) -> bool) -> bool {
         let generation = self.access.generation_of_all();
         {
