@@ -80,6 +80,9 @@ struct Progress {
     /// Tenants whose names were reused when the restore began, so that it has warned of them.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     reused: BTreeSet<String>,
+    /// The [`rollbacks`] that preceded the last attempt. Releases before 0.4.0 don't note them.
+    #[serde(default)]
+    rollbacks: Option<BTreeSet<u64>>,
 }
 
 impl Progress {
@@ -257,6 +260,12 @@ fn warn_of_reuse(tenant: &str, backup: &str) -> String {
     warning
 }
 
+/// Returns the times of the recoveries and promotions that have created the current Raft groups, and may have lost
+/// writes.
+fn rollbacks(node: &Node) -> BTreeSet<u64> {
+    node.recovered_groups().into_iter().filter_map(|group| Some(group.rolled_back_at()?.0)).collect()
+}
+
 fn run_number(run: &str) -> Option<u64> {
     u64::from_str_radix(run, 16).ok().filter(|_| run.len() == 16)
 }
@@ -327,6 +336,7 @@ impl Backups {
                 bridges,
                 deletions: None,
                 reused: BTreeSet::new(),
+                rollbacks: None,
             })?
         };
         // This restore takes the place of an abandoned one of its tenant, whose sessions may not expire yet.
@@ -345,7 +355,8 @@ impl Backups {
         let reused = self.reused(&progress, &deletions);
         let warnings = reused.iter().map(|tenant| warn_of_reuse(tenant, &progress.wanted.backup));
         let warning = warnings.chain(self.warn_of_rollback(&progress)).reduce(|all, next| format!("{all}; {next}"));
-        self.note_restore(Progress { run: run.clone(), deletions: Some(deletions), reused, ..progress }).await?;
+        let (deletions, rollbacks) = (Some(deletions), Some(rollbacks(&self.node)));
+        self.note_restore(Progress { run: run.clone(), deletions, reused, rollbacks, ..progress }).await?;
         Ok(Restore { run, goes_on, warning })
     }
 
@@ -439,6 +450,10 @@ impl Backups {
         let Some((progress, source)) = progress.zip(run_number(run)) else {
             return Err(AskError::absent(format!("there is no restore with the number {run:?}")));
         };
+        if progress.rollbacks.as_ref().is_some_and(|earlier| !rollbacks(&self.node).is_subset(earlier)) {
+            let why = "a recovery or promotion may have lost what was restored so far; repeat the restore";
+            return Err(AskError::conflict(why));
+        }
         if u128::from(self.node.clock.wall().since(WallMs(progress.active_millis))) >= NOTED_EVERY.as_millis() {
             self.note_restore(progress.clone()).await?;
         }
