@@ -74,14 +74,15 @@ impl<'a> Group<'a> {
         shares: &'a Shares<'a>,
         leader: &'a ReplicaView,
     ) -> Self {
-        let last = leader.last.1;
+        // A new Raft group has a short log, so even a replica without any data is near its end.
+        let has_caught_up = |matched: &u64| *matched > 0 && matched + LAG_MAX >= leader.last.1;
         let (members, standby) = members(leader)
             .map(|(replica, home)| Member {
                 replica,
                 home,
                 votes: leader.voters.contains_key(&replica),
                 standing: balancer.standing(now, shares, leader, replica, home),
-                caught_up: leader.matched.get(&replica).is_some_and(|matched| matched + LAG_MAX >= last),
+                caught_up: leader.matched.get(&replica).is_some_and(has_caught_up),
                 lost: landscape.nodes.get(&home).is_some_and(|node| is_alive(node) && node.known)
                     && replica_at(landscape, leader.range, replica, home).is_none(),
             })

@@ -2,7 +2,7 @@
 
 use super::ReplicaCnt;
 use super::group::{Group, Member, Standing};
-use crate::view::{LAG_MAX, SOON, is_standby, sooner, stores, takes};
+use crate::view::{LAG_MAX, SOON, is_standby, quorum, sooner, stores, takes};
 use base_kv_api::ReplicaId;
 use base_kv_api::balance::{Command, Decision, Liveness, NodeView, RegionState};
 use std::collections::BTreeSet;
@@ -30,6 +30,11 @@ impl Group<'_> {
             member.replica == self.leader.replica || self.leader.matched.get(&member.replica).is_some_and(is_near);
         member.standing == Standing::Here && follows
     }
+
+    /// Returns whether a node can get a vote. One with a full disk can't catch up, so it must have the data already.
+    fn can_vote(&self, node: &NodeView) -> bool {
+        takes(node) && (!node.full || self.members.iter().any(|it| it.home == node.run.node && self.follows(it)))
+    }
 }
 
 impl ReplicaCnt {
@@ -39,8 +44,11 @@ impl ReplicaCnt {
         let (landscape, range, config) = (group.landscape, group.leader.range, group.leader.config);
         // A node whose labels are unknown may be in the active region.
         group.voters().find(|voter| is_standby(landscape, voter.home) && group.region(voter).is_some())?;
-        let wanted = group.possible_voters(self.policy.voters);
-        let is_usable = |member: &&Member| member.standing == Standing::Here && group.node(member).is_some_and(takes);
+        let possible = group.possible_voters(self.policy.voters);
+        let fit = landscape.nodes.values().filter(|node| group.can_vote(node)).count();
+        let wanted = if fit >= quorum(possible) { possible.min(fit) } else { possible };
+        let is_usable =
+            |it: &&Member| it.standing == Standing::Here && group.node(it).is_some_and(|it| group.can_vote(it));
         let mut chosen: Vec<&Member> = group.members.iter().filter(is_usable).collect();
         chosen
             .sort_by_key(|it| (it.replica != group.leader.replica, !it.votes, !group.follows(it), group.rank(it.home)));

@@ -466,6 +466,16 @@ fn the_leader_hands_over_if_only_its_own_replica_can_move() {
 }
 
 #[test]
+fn a_learner_without_data_gets_no_vote_although_the_log_is_short() {
+    let mut recovered = range(3, &[1], &[2, 3]);
+    leader(&mut recovered).last = (1, 5);
+    leader(&mut recovered).matched = [(on(1), 5), (on(2), 5), (on(3), 0)].into();
+    let mut balancer = replica_cnt(3, -1);
+    assert!(is_quiet(&balancer.balance(seconds(0), &recovered)));
+    assert_eq!(balancer.balance(MINUTE, &recovered), change(&[1, 2]));
+}
+
+#[test]
 fn every_node_gets_a_learner_and_two_that_caught_up_vote() {
     let mut balancer = replica_cnt(3, -1);
     let first = balancer.balance(seconds(0), &range(3, &[1], &[]));
