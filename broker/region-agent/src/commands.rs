@@ -28,6 +28,9 @@ pub enum CommandError {
     /// Nothing has changed.
     #[error("no majority of the region answers")]
     Minority,
+    /// No node could copy its replicas, so the promotion would stop the old region and then wait. Nothing has changed.
+    #[error("the disks of the region are full, and a promotion copies every replica; free disk space first")]
+    DisksFull,
     /// This node can't store the record.
     #[error(transparent)]
     Storage(#[from] KvError),
@@ -110,7 +113,9 @@ impl Agent {
     /// Calls the nodes of a region, and returns the copy that they have, with their answers.
     async fn survey(&self, site: &impl Site, region: &str) -> Result<(CompleteCopy, Reports), CommandError> {
         let mut members: BTreeSet<Member> = self.with_record(|record| record.plan.members_of(region).collect());
+        let mut full = BTreeSet::new();
         for (id, node) in site.landscape(ROUTES).into_iter().flat_map(|landscape| landscape.nodes) {
+            full.extend(node.full.then_some(Member(id.0)));
             match node.liveness {
                 Liveness::Removed(_) => members.remove(&Member(id.0)),
                 _ if node.region_name() == Some(region) => members.insert(Member(id.0)),
@@ -131,6 +136,9 @@ impl Agent {
                 Err(CommandError::WouldFallBack { complete_before })
             }
             _ if needs_majority && answers * 2 <= members.len() => Err(CommandError::Minority),
+            Ok(_) if members.iter().all(|it| full.contains(it) || !reports.contains_key(it)) => {
+                Err(CommandError::DisksFull)
+            }
             copy => Ok((copy?, reports)),
         }
     }

@@ -74,6 +74,7 @@ fn not_begun(name: &str, error: CommandError) -> AskError {
             "a promotion needs a majority of the nodes of {name}, because those that don't answer may have been \
              promoted already; run the command there, start them, or evict them if they are gone for good"
         )),
+        error @ CommandError::DisksFull => AskError::conflict(error.to_string()),
         error => AskError::Failed(error.to_string()),
     }
 }
