@@ -49,6 +49,7 @@ use elsewhere::{Elsewhere, Exports};
 use futures_util::future::{join, join_all};
 use hermod_data_path::delivery::node::Node;
 use hermod_data_path::delivery::routes::RouteSearch;
+use inbox_api::InboxError;
 use inbox_store::{RangeChoice, SessionSnapshot};
 use late::Late;
 use management::AskError;
@@ -61,6 +62,7 @@ use pace::Pace;
 pub(crate) use restore::presume_restore;
 pub(super) use restore::waiting_bridges;
 use retain_store::RetainedSnapshot;
+use retain_store::api::RetainError;
 use serde_json::json;
 use settings::{Settings, Start};
 use sieve::Sieve;
@@ -157,6 +159,10 @@ impl Backups {
 async fn commit_all(node: &Node) -> Result<u64, AskError> {
     let (sessions, retained) = node.between_messages(|| (node.inbox.settled(), node.retain.settled()));
     let (sessions, retained) = join(sessions, retained).await;
+    if matches!(sessions, Err(InboxError::NoSpace { .. })) || matches!(retained, Err(RetainError::NoSpace { .. })) {
+        let why = "a full disk keeps this node from committing; free disk space, or use another node";
+        return Err(AskError::Failed(why.to_owned()));
+    }
     if let Err(error) = sessions.map_err(|error| error.to_string()).and(retained.map_err(|error| error.to_string())) {
         tracing::debug!(error, "the stores have not committed their commands for a backup or a restore");
         let why = "a range has no leader with a majority now, and a backup or restore needs all ranges; try again, or \
