@@ -139,9 +139,10 @@ impl RestoreArgs {
                      `hermod acl show` that the users are restricted, or restore it with `--only acl`",
                 );
             }
-        } else if all.users + all.tokens > 0 {
+        } else {
             output::note(
-                "Users and tokens are as they were at the time of the backup. Remove any that you had revoked.",
+                "Users, tokens, bans, rules and settings are as they were at the time of the backup. Repeat any later \
+                 removals and bans.",
             );
         }
         if !left_out.is_empty() && (self.tenant.is_none() || sent == Totals::default()) {
