@@ -136,16 +136,30 @@ pub(super) struct Owner {
     has_earlier_releases: bool,
     /// The files still have the settings of a former cluster.
     must_archive: bool,
+    /// The last write has failed, so the files lack settings that are in force.
+    is_unwritten: bool,
 }
 
 impl Owner {
     /// Takes the stamp that is on the disk. `was_stored` says whether the disk has any settings.
     pub(super) fn new(stamp: Stamp, was_stored: bool) -> Self {
-        Self { stamp, written: Some(stamp), was_stored, has_earlier_releases: false, must_archive: false }
+        Self {
+            stamp,
+            written: Some(stamp),
+            was_stored,
+            has_earlier_releases: false,
+            must_archive: false,
+            is_unwritten: false,
+        }
     }
 
     pub(super) fn stamp(&self) -> Stamp {
         self.stamp
+    }
+
+    /// Returns whether the last [write](Self::write) has failed.
+    pub(super) fn is_unwritten(&self) -> bool {
+        self.is_unwritten
     }
 
     /// Returns the stamp if the next [write](Self::write) has to store it.
@@ -217,13 +231,14 @@ impl Owner {
         path: &Path,
         write: impl FnOnce() -> io::Result<()> + Send + 'static,
     ) -> io::Result<()> {
+        self.is_unwritten = true;
         if self.must_archive {
             let path = path.to_owned();
             blocking(move || archive(name, &path)).await?;
             self.must_archive = false;
         }
         blocking(write).await?;
-        self.written = Some(self.stamp);
+        (self.written, self.is_unwritten) = (Some(self.stamp), false);
         Ok(())
     }
 }

@@ -35,6 +35,9 @@ const CONFIRMED_WITHIN: Duration = Duration::from_secs(5);
 const ENDED_BYTES: usize = 200 << 10;
 /// Size of the record of a removed setting, without its key.
 const RECORD_BYTES: usize = 80;
+/// Field in gossip for [`Settings::is_unwritten`].
+const UNWRITTEN: &str = "unwritten";
+const WRITE_AGAIN: Duration = Duration::from_secs(2);
 
 /// Value of a setting, or the record that the setting was removed.
 #[derive(Clone, Debug, PartialEq)]
@@ -65,6 +68,8 @@ struct Settings {
     stamp: Stamp,
     /// Whether the release that wrote them knows lineages.
     knows_lineages: bool,
+    /// Whether their node has them only in memory. Releases up to 0.3.0 don't report that.
+    is_unwritten: bool,
 }
 
 impl Settings {
@@ -220,6 +225,8 @@ impl SharedSettings {
         let (mut facts, mut members, mut joined) = (cluster.facts(), cluster.members(), cluster.joined());
         // Settings of the other nodes, and the lineages of all nodes, at the last look.
         let mut seen: Option<(Vec<(NodeId, Bytes)>, Lineages)> = None;
+        let mut retries = tokio::time::interval(WRITE_AGAIN);
+        retries.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
             let shared = self.shared_by_others(&facts.borrow_and_update());
             let now = (shared, Lineages::of(cluster));
@@ -228,8 +235,11 @@ impl SharedSettings {
                 self.adopt_shared(&now.0, &now.1, Own::Kept).await;
                 seen = Some(now);
             }
+            let is_unwritten = self.owner().await.is_unwritten();
             tokio::select! {
                 () = stop.cancelled() => return,
+                // The first failure was logged.
+                _ = retries.tick(), if is_unwritten => drop(self.change(|_, _, _| {}).await),
                 changed = facts.changed() => if changed.is_err() { return },
                 changed = joined.changed() => if changed.is_err() { return },
                 changed = members.changed() => if changed.is_err() { return },
@@ -345,7 +355,7 @@ impl SharedSettings {
     }
 
     /// Waits until all live nodes of this cluster have confirmed these versions of settings by gossip, and returns
-    /// these nodes. Fails if one of them has a newer version.
+    /// those that have written them to disk. Fails if one of them has a newer version.
     async fn confirmed(&self, versions: &[(String, (u64, NodeId))]) -> Result<BTreeSet<NodeId>, AgreeError> {
         let Some(cluster) = &self.cluster else { return Ok(BTreeSet::new()) };
         let mut facts = cluster.facts();
@@ -366,7 +376,7 @@ impl SharedSettings {
             for member in live {
                 let node = member.run.node;
                 match shared(node).filter(|it| owner.waits_for(&it.peer(node, &lineages))) {
-                    Some(settings) if has_all(&settings) => _ = confirmed.insert(node),
+                    Some(settings) if has_all(&settings) => confirmed.extend((!settings.is_unwritten).then_some(node)),
                     Some(_) => late.push(member.addr.to_string()),
                     None => {}
                 }
@@ -399,7 +409,7 @@ impl SharedSettings {
         let before = Arc::clone(&self.entries.borrow());
         let (mut entries, mut owner) = (Entries::clone(&before), *locked);
         change(&mut entries, &mut owner, now_millis());
-        if entries == *before && owner == *locked {
+        if entries == *before && owner == *locked && !owner.is_unwritten() {
             return Ok(());
         }
         let (path, text) = (self.path.clone(), encode(&entries, owner.stamp(), FORMAT));
@@ -416,8 +426,11 @@ impl SharedSettings {
     fn publish(&self, owner: &Owner) {
         let Some(cluster) = &self.cluster else { return };
         let format = if owner.has_earlier_releases() { FORMAT } else { HIDDEN_FORMAT };
-        let text = encode(&self.entries.borrow(), owner.stamp(), format);
-        if let Err(error) = cluster.publish(self.name, Bytes::from(text)) {
+        let mut json = to_json(&self.entries.borrow(), owner.stamp(), format);
+        if owner.is_unwritten() {
+            json[UNWRITTEN] = true.into();
+        }
+        if let Err(error) = cluster.publish(self.name, Bytes::from(json.to_string())) {
             warn!(
                 %error,
                 "this node can't share its changed {} by gossip, so other nodes keep the old ones; restart this node",
@@ -437,13 +450,16 @@ fn merge(entries: &mut Entries, others: impl IntoIterator<Item = (String, Entry)
     tidy(entries, now);
 }
 
-fn encode(entries: &Entries, Stamp { lineage, origin }: Stamp, format: u64) -> String {
+fn encode(entries: &Entries, stamp: Stamp, format: u64) -> String {
+    to_json(entries, stamp, format).to_string()
+}
+
+fn to_json(entries: &Entries, Stamp { lineage, origin }: Stamp, format: u64) -> Value {
     let each = entries.iter().map(|(key, Entry { value, version: (at, node) })| {
         (key.clone(), json!({ "value": value, "atMillis": at, "node": node.to_string() }))
     });
     let origin = origin.map(|(at, node)| json!({ "atMillis": at, "node": node.to_string() }));
     json!({ "format": format, "entries": each.collect::<Map<_, _>>(), "origin": origin, "lineage": lineage })
-        .to_string()
 }
 
 fn decode(bytes: &[u8]) -> Option<Settings> {
@@ -458,7 +474,12 @@ fn decode(bytes: &[u8]) -> Option<Settings> {
     let is_known = json["format"] == FORMAT || json["format"] == HIDDEN_FORMAT;
     let entries = json["entries"].as_object().filter(|_| is_known)?.iter().map(entry).collect::<Option<_>>()?;
     let stamp = Stamp { lineage: json["lineage"].as_u64(), origin: json.get("origin").and_then(version) };
-    Some(Settings { entries, stamp, knows_lineages: json.get("lineage").is_some() })
+    Some(Settings {
+        entries,
+        stamp,
+        knows_lineages: json.get("lineage").is_some(),
+        is_unwritten: json[UNWRITTEN] == true,
+    })
 }
 
 #[cfg(test)]
@@ -474,7 +495,12 @@ mod tests {
     /// Lets a node of the cluster `mine` see a node of the cluster `theirs` with one entry, written at the time `at`.
     async fn meet(settings: &SharedSettings, [mine, theirs]: [u64; 2], key: &str, value: Value, at: u64) {
         let entries = Entries::from([(key.to_owned(), Entry { value, version: (at, NodeId(1)) })]);
-        let other = Settings { entries, stamp: Stamp { lineage: Some(theirs), origin: None }, knows_lineages: true };
+        let other = Settings {
+            entries,
+            stamp: Stamp { lineage: Some(theirs), origin: None },
+            knows_lineages: true,
+            is_unwritten: false,
+        };
         settings.adopt(vec![(NodeId(1), other)], &Lineages::with_replica(mine), Own::Kept).await.unwrap();
     }
 
@@ -485,13 +511,24 @@ mod tests {
         let stamped = Stamp { lineage: Some(u64::MAX), origin: Some((1_800_000_000_000, NodeId(7))) };
         for (stamp, format) in [(Stamp::default(), FORMAT), (stamped, HIDDEN_FORMAT)] {
             let read = decode(encode(&entries, stamp, format).as_bytes()).unwrap();
-            assert_eq!(read, Settings { entries: entries.clone(), stamp, knows_lineages: true });
+            assert_eq!(read, Settings { entries: entries.clone(), stamp, knows_lineages: true, is_unwritten: false });
         }
         assert!(!decode(br#"{"format":1,"entries":{},"origin":null}"#).unwrap().knows_lineages);
         let no_value = r#"{"format":1,"entries":{"a":{"atMillis":1,"node":"2"}}}"#;
         for damaged in ["", "{}", r#"{"format":3,"entries":{}}"#, r#"{"format":1,"entries":{"a":{}}}"#, no_value] {
             assert!(decode(damaged.as_bytes()).is_none(), "{damaged}");
         }
+    }
+
+    #[tokio::test]
+    async fn a_failed_write_is_repeated_although_nothing_changes() {
+        let folder = tempfile::tempdir().unwrap();
+        let (settings, path) = (alone(folder.path()), file("bans", folder.path()));
+        std::fs::create_dir(&path).unwrap();
+        assert!(matches!(settings.set("a", json!(1)).await, Err(AgreeError::Write { .. })));
+        std::fs::remove_dir(&path).unwrap();
+        settings.change(|_, _, _| {}).await.unwrap();
+        assert_eq!(alone(folder.path()).get("a").value, json!(1));
     }
 
     #[tokio::test]

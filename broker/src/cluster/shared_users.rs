@@ -180,7 +180,7 @@ impl SharedUsers {
         }
     }
 
-    /// Follows the lineage of this node. Returns whether this node has given up its own users.
+    /// Follows the lineage of this node, and repeats a failed write. Returns whether it has given up its own users.
     async fn follow(&self, lineages: &Lineages, peers: &[Peer]) -> bool {
         let mut owner = self.owner.lock().await;
         let before = *owner;
@@ -188,8 +188,9 @@ impl SharedUsers {
         if gives_up {
             self.forget();
         }
-        if *owner != before
+        if (*owner != before || before.is_unwritten())
             && let Err(error) = self.store(&mut owner, BTreeSet::new()).await
+            && !before.is_unwritten()
         {
             self.warn_unwritten(&error);
         }
@@ -365,6 +366,8 @@ impl SharedUsers {
     /// Writes these parts of the users to the disk, after their stamp if that has changed.
     async fn store(&self, owner: &mut Owner, parts: BTreeSet<usize>) -> io::Result<()> {
         let (folder, users, stamp) = (self.folder.clone(), self.users.borrow().clone(), owner.unwritten_stamp());
+        // After a failure, any file may be outdated.
+        let parts = if owner.is_unwritten() { (0..PARTS).collect() } else { parts };
         let written = owner.write(KEY, &self.folder, move || {
             stamp.map_or(Ok(()), |stamp| write_stamp(&folder, stamp))?;
             parts.iter().try_for_each(|part| write(&folder, &file(&folder, *part), &users.part(*part)))
@@ -507,6 +510,19 @@ mod tests {
         fn digests(&self) -> Vec<u64> {
             self.users.borrow().digests()
         }
+    }
+
+    #[tokio::test]
+    async fn a_repeated_change_is_confirmed_only_when_it_is_on_disk() {
+        let (links, folder) = (MemHub::default(), tempfile::tempdir().unwrap());
+        let mesh: Arc<dyn Mesh> = Arc::new(links.enter(NodeRun { node: NodeId(1), incarnation: Incarnation(1) }));
+        let (here, obstacle) = (open(folder.path(), Arc::clone(&mesh)), folder.path().join(FOLDER));
+        let add = || here.apply(vec![UserChange { name: "ann".into(), version: (1, 2), account: Some(account()) }]);
+        std::fs::write(&obstacle, "").unwrap();
+        assert!(add().await.is_err() && add().await.is_err());
+        std::fs::remove_file(&obstacle).unwrap();
+        add().await.unwrap();
+        assert_eq!(open(folder.path(), mesh).names(), ["ann"]);
     }
 
     #[tokio::test]
