@@ -102,10 +102,13 @@ impl Gossiped {
         join(join(settings, Arc::clone(&self.users).run(stop.clone())), stop.run_until_cancelled(show)).await;
     }
 
-    /// Waits, while [`Self::run`] runs, until the view has the rows of the other nodes.
+    /// Waits, while [`Self::run`] runs, until the view has the rows of a majority of the nodes.
     pub(super) async fn refill(&self) {
         self.users.wait_until_current().await;
-        join_all(self.settings.iter().map(|(_, settings)| settings.catch_up())).await;
+        // Just after a merge, that wait may have skipped the nodes of the new cluster.
+        while !self.catch_up().await {
+            sleep(CATCH_UP_PAUSE).await;
+        }
         self.show_changes();
     }
 
