@@ -209,6 +209,11 @@ impl Argon2Hash {
     }
 }
 
+/// Returns whether a hash is argon2id with a longer salt than releases up to 0.3.0 accept.
+pub(crate) fn has_long_salt(hash: &str) -> bool {
+    Argon2Hash::parse(hash).is_some_and(|hash| hash.salt.len() > 48)
+}
+
 /// Compares passwords with hashes. It keeps the memory for the next password, because the operating system takes long
 /// to provide new memory.
 #[derive(Default)]

@@ -1,6 +1,6 @@
 //! The stored form of a user of the cluster.
 
-use crate::password::check_hash;
+use crate::password::{check_hash, has_long_salt};
 use crate::token_rules::TokenRules;
 use crate::{Rights, Rules};
 use serde::{Deserialize, Serialize};
@@ -56,6 +56,12 @@ impl Account {
     #[must_use]
     pub fn acl(&self) -> Option<&Value> {
         self.acl.as_ref()
+    }
+
+    /// Returns whether releases up to 0.3.0 refuse the password hash, as they do those of Mosquitto 2.1.
+    #[must_use]
+    pub fn needs_0_4(&self) -> bool {
+        has_long_salt(self.hash())
     }
 
     pub(super) fn rights(&self) -> Rights {

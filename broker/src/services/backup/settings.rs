@@ -12,7 +12,7 @@ use base_kv_api::KvError;
 use base_types::{TenantId, WallMs};
 use management::AskError;
 use management::model::Restored;
-use management::words::list;
+use management::words::{count, list};
 use metadata_store::{Key, Row, Scope, Table, Tables, View};
 use mqtt_auth::{Account, UsersUnavailable};
 use mqtt_bridge::Definition;
@@ -119,6 +119,8 @@ pub(super) struct Settings<'a> {
     extended: Vec<Record>,
     /// Bridges. They end the backup, so that a restore starts them only after their sessions.
     pub(super) bridges: Vec<Record>,
+    /// Whether releases up to 0.3.0 must be able to restore the backup.
+    is_for_0_3: bool,
 }
 
 impl<'a> Settings<'a> {
@@ -151,7 +153,7 @@ impl<'a> Settings<'a> {
             key: text_of(&time_key(tenant)),
             value: at.0.to_string(),
         }));
-        Ok(Self { rows, extended, bridges })
+        Ok(Self { rows, extended, bridges, is_for_0_3: false })
     }
 
     /// Leaves out the settings that releases up to 0.3.0 can't read, and logs which, because the receiver can't tell.
@@ -174,7 +176,7 @@ impl<'a> Settings<'a> {
                 list(&omitted)
             );
         }
-        Self { extended: Vec::new(), bridges: Vec::new(), ..self }
+        Self { extended: Vec::new(), bridges: Vec::new(), is_for_0_3: true, ..self }
     }
 
     /// Adds what a reader must know about the settings to `head`.
@@ -186,8 +188,23 @@ impl<'a> Settings<'a> {
     /// Passes everything except the bridges to `add`. The ACL precedes the users that it restricts.
     pub(super) fn write(&self, add: &mut dyn FnMut(&Record) -> io::Result<()>) -> io::Result<()> {
         self.extended.iter().try_for_each(&mut *add)?;
+        let mut omitted = 0;
         for (kind, table) in BASIC {
-            self.rows.each(table, &mut |key, row| add(&record(kind, &key, row)))?;
+            let is_checked = self.is_for_0_3 && table == Table::Users;
+            self.rows.each(table, &mut |key, row| {
+                if is_checked && Account::from_json(&row.value).is_some_and(|account| account.needs_0_4()) {
+                    omitted += 1;
+                    return Ok(());
+                }
+                add(&record(kind, &key, row))
+            })?;
+        }
+        if omitted > 0 {
+            warn!(
+                "a backup in format 1 omits {} with a password hash of Mosquitto 2.1, which 0.3.0 can't read; set \
+                 their passwords again, or use `hermod` 0.4.0 or later",
+                count(omitted, "user")
+            );
         }
         Ok(())
     }
