@@ -102,14 +102,28 @@ impl Gossiped {
         join(join(settings, Arc::clone(&self.users).run(stop.clone())), stop.run_until_cancelled(show)).await;
     }
 
-    /// Waits, while [`Self::run`] runs, until the view has the rows of a majority of the nodes.
+    /// Waits, while [`Self::run`] runs, until the view has the rows of a majority of the voters. For some seconds, it
+    /// waits for all live members too: just after a merge, a majority may consist of new nodes without any rows.
     pub(super) async fn refill(&self) {
-        self.users.wait_until_current().await;
-        // Just after a merge, that wait may have skipped the nodes of the new cluster.
-        while !self.catch_up().await {
+        let until = Instant::now() + CATCH_UP_WAIT;
+        loop {
+            let answered = self.fetch_rows().await;
+            let has_all = self.members_without(|node| answered.contains(&node) || !self.is_live(node)).is_empty();
+            if self.has_majority(|node| answered.contains(&node)) && (has_all || Instant::now() >= until) {
+                return;
+            }
             sleep(CATCH_UP_PAUSE).await;
         }
+    }
+
+    /// Passes the rows of the other live nodes of this cluster to the view. Returns the nodes that have answered.
+    async fn fetch_rows(&self) -> BTreeSet<NodeId> {
+        let Some(status) = &self.status else { return BTreeSet::new() };
+        let fetch = async |node| status.cluster.fetch_facts(&*status.rpc, node).await.then_some(node);
+        let nodes = join_all(self.users.fetch_from_all().await.into_iter().map(fetch)).await;
+        join_all(self.settings.iter().map(|(_, settings)| settings.catch_up())).await;
         self.show_changes();
+        nodes.into_iter().flatten().collect()
     }
 
     /// Passes all changes so far to the view.
@@ -251,14 +265,10 @@ impl Interim for Gossiped {
     }
 
     async fn catch_up(&self) -> bool {
-        let Some(status) = &self.status else { return true };
         let until = Instant::now() + CATCH_UP_WAIT;
         while !self.is_excluded() && Instant::now() < until {
-            let fetch = async |node| status.cluster.fetch_facts(&*status.rpc, node).await.then_some(node);
-            let nodes = join_all(self.users.fetch_from_all().await.into_iter().map(fetch)).await;
-            join_all(self.settings.iter().map(|(_, settings)| settings.catch_up())).await;
-            self.show_changes();
-            if self.has_majority(|node| nodes.contains(&Some(node))) {
+            let answered = self.fetch_rows().await;
+            if self.has_majority(|node| answered.contains(&node)) {
                 return true;
             }
             sleep(CATCH_UP_PAUSE).await;

@@ -84,11 +84,7 @@ impl Metadata {
         loop {
             if let Some(gossiped) = self.migration.gossiped() {
                 let stop = CancellationToken::new();
-                // After an earlier import, the files are archived, and only other nodes have the rows.
-                let refilled = stop.run_until_cancelled(async {
-                    gossiped.refill().await;
-                    self.view().resume_interim();
-                });
+                let refilled = stop.run_until_cancelled(self.keep_interim_complete(&gossiped));
                 let imported = async {
                     self.bring_about_import(&gossiped).await;
                     stop.cancel();
@@ -101,6 +97,22 @@ impl Metadata {
                 sleep(IDLE_POLL_INTERVAL).await;
             }
             self.migration.set(Some(Gossiped::open(&self.migration.parts)));
+        }
+    }
+
+    /// Gets the rows from the other nodes whenever only those have them: after an earlier import, which has archived
+    /// the files, and after this node has joined another cluster. Never returns.
+    async fn keep_interim_complete(&self, gossiped: &Gossiped) {
+        let lineage = || self.range.id().map(|range| range.lineage);
+        loop {
+            if self.view().is_interim_retired() {
+                let before = lineage();
+                gossiped.refill().await;
+                if lineage() == before {
+                    self.view().resume_interim();
+                }
+            }
+            sleep(POLL_INTERVAL).await;
         }
     }
 

@@ -58,7 +58,7 @@ struct Layers {
     /// Latest position of a replica that was known to be up to date.
     trusted: Option<Position>,
     interim: Writes,
-    /// Whether the interim rows were cleared, and must not come into force even if the replica loses the import.
+    /// Whether the interim rows were cleared, or are those of another cluster. They must not come into force then.
     is_interim_retired: bool,
     pending: Writes,
 }
@@ -291,7 +291,13 @@ impl View {
     /// Declares that the replica is up to date, even if it lacks changes that this node has seen.
     pub(crate) fn trust(&self) {
         if let Ok(position) = self.read_replica(|keys| self.position(keys)) {
-            self.layers.write().trusted = Some(position);
+            let mut layers = self.layers.write();
+            let before = layers.trusted.replace(position).and_then(|before| before.lineage);
+            if before.zip(position.lineage).is_some_and(|(before, now)| before != now) {
+                layers.is_interim_retired = true;
+                self.feed.send(Touched::All);
+            }
+            drop(layers);
             let mut followers = self.followers.lock();
             for (key, _) in std::mem::take(&mut followers.removed) {
                 self.feed.send(Touched::Keys(BTreeSet::from([key])));
@@ -340,6 +346,12 @@ impl View {
         let mut layers = self.layers.write();
         (layers.interim, layers.is_interim_retired) = (Writes::default(), true);
         self.feed.send(Touched::All);
+    }
+
+    /// Returns whether the view waits for [`Self::resume_interim`], which it also does after joining another cluster.
+    #[must_use]
+    pub fn is_interim_retired(&self) -> bool {
+        self.layers.read().is_interim_retired
     }
 
     /// Declares that the interim rows are complete again.

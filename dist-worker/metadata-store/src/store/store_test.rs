@@ -391,6 +391,18 @@ async fn a_replica_that_has_lost_the_import_lifts_no_ban_while_the_interim_rows_
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_node_that_joins_a_cluster_without_tables_waits_for_its_interim_rows() {
+    let cluster = Cluster::start().await;
+    let (store, view) = (&cluster.stores[0], cluster.stores[0].view());
+    assert!(store.catch_up().await);
+    *cluster.faults(0) = fixture::Faults { lineage: 7, keys: Some(MemSpace::default()), ..Default::default() };
+    assert!(!store.catch_up().await);
+    assert!(matches!(view.read(|_| Ok(())), Err(Unavailable::Behind)));
+    view.resume_interim();
+    assert!(store.catch_up().await);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_node_that_joins_another_cluster_brings_no_rows_and_no_pending_changes() {
     let (cluster, [trial, pending]) = (Cluster::start().await, ["trial", "pending"].map(|it| key(Table::Tokens, it)));
     let (store, other_cluster) = (&cluster.stores[2], cluster.group.space(2));
