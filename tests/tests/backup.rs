@@ -596,6 +596,33 @@ fn a_restore_of_another_part_does_not_complete_a_half_restored_stream() -> io::R
 }
 
 #[test]
+fn a_recovery_stops_a_restore_until_that_is_repeated() -> io::Result<()> {
+    let (net, scratch) = (Net::loopback(3), TempDir::new()?);
+    let mut cluster = Cluster::start(&net, ClusterSetup::of(3)?, scratch.path(), LIMIT)?;
+    let until_answered = |cluster: &Cluster<'_>, request: &str, body: &str| {
+        let mut answer = (0, String::new());
+        wait_until("the node answers", LIMIT, || {
+            answer = cluster.ask(0, request, body)?;
+            Ok(answer.0 < 500)
+        })
+        .map(|()| answer)
+    };
+    let begin = |cluster: &Cluster<'_>| -> io::Result<String> {
+        let wanted = json!({ "backup": "1", "atMillis": 1, "only": [] }).to_string();
+        let begun: serde_json::Value =
+            serde_json::from_str(&until_answered(cluster, "POST /api/v1/restore", &wanted)?.1)?;
+        Ok(format!("POST /api/v1/restore/{}/end", begun["run"].as_str().unwrap_or_default()))
+    };
+    let end = begin(&cluster)?;
+    (1..3).try_for_each(|node| cluster.kill(node))?;
+    wait_until("the cluster is recovered", LIMIT, || Ok(cluster.run(0, &["recover", "--yes"])?.0 == Some(0)))?;
+    let (status, why) = until_answered(&cluster, &end, "")?;
+    assert!(status == 409 && why.contains("repeat the restore"), "{status}: {why}");
+    assert_eq!(until_answered(&cluster, &begin(&cluster)?, "")?.0, 200);
+    Ok(())
+}
+
+#[test]
 fn the_deletion_of_a_tenant_stops_its_restore_until_that_is_repeated() -> io::Result<()> {
     delete_during_restore(&["tenant:acme"])
 }

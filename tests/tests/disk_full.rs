@@ -567,6 +567,28 @@ fn a_switch_to_a_region_with_two_full_disks_of_three_is_refused() -> io::Result<
 }
 
 #[test]
+fn a_promotion_of_a_region_without_disk_space_is_refused() -> io::Result<()> {
+    let Some(disk) = SmallDisk::mount()? else { return Ok(()) };
+    let (net, scratch) = (Net::loopback(2), TempDir::new()?);
+    let mut cluster = Cluster::prepare(&net, ClusterSetup { voters: 1, ..ClusterSetup::of(1)? }, scratch.path())?;
+    let label = |region: &str| format!("-DclusterConfig.labels=region={region}");
+    let until_says = |cluster: &Cluster<'_>, node: usize, command: &[&str], text: &str| {
+        wait_until(&format!("{command:?} says {text:?}"), LIMIT, || Ok(cluster.run(node, command)?.1.contains(text)))
+    };
+    cluster.change_arguments(vec![label("east")]);
+    cluster.launch(0)?;
+    until_says(&cluster, 0, &["region", "switch", "east"], "region east: active")?;
+    cluster.change_arguments(vec![label("west"), format!("-DdataDir={}", disk.data_dir().display())]);
+    cluster.launch(1)?;
+    until_says(&cluster, 1, &["status"], " s behind")?;
+    cluster.kill(0)?;
+    disk.fill_up_to(50 << 20)?;
+    until_says(&cluster, 1, &["region", "promote", "west", "--dry-run"], "free disk space first")?;
+    disk.free()?;
+    until_says(&cluster, 1, &["region", "promote", "west", "--yes"], "west is the active region")
+}
+
+#[test]
 fn a_node_may_not_stop_if_the_quorum_then_needs_a_full_disk() -> io::Result<()> {
     let Some(disk) = SmallDisk::mount()? else { return Ok(()) };
     let (net, scratch) = (Net::loopback(3), TempDir::new()?);

@@ -365,6 +365,28 @@ fn a_region_that_has_joined_before_the_first_switch_becomes_a_standby() -> io::R
     Ok(())
 }
 
+#[test]
+fn a_lag_limit_holds_although_both_regions_have_the_same_node_names() -> io::Result<()> {
+    let (net, scratch) = (Net::loopback(2), TempDir::new()?);
+    let arguments = |region: &str| {
+        vec!["-DclusterConfig.name=hermod-0".to_owned(), format!("-DclusterConfig.labels=region={region}")]
+    };
+    let setup = ClusterSetup { arguments: arguments("east"), ..ClusterSetup::of(2)? };
+    let mut cluster = Cluster::prepare(&net, setup, scratch.path())?;
+    cluster.launch_with_seeds(0, &[0])?;
+    until_says(&cluster, 0, "region switch east", true, "region east: active")?;
+    cluster.change_arguments(arguments("west"));
+    cluster.launch(1)?;
+    until_says(&cluster, 0, "status", true, " s behind")?;
+    until_says(&cluster, 0, "region max-lag 20s", true, "")?;
+    cluster.kill(1)?;
+    wait_until("east stops serving", LIMIT, || {
+        let (_, regions) = cluster.run(0, &["region"])?;
+        assert!(regions.contains("region west"), "the standby node counts as replaced: {regions}");
+        Ok(cluster.unready(0).is_some_and(|why| why.contains("standby")))
+    })
+}
+
 /// Starts a cluster with one active node and one standby node.
 fn with_one_standby<'n>(net: &'n Net, directory: &Path) -> io::Result<Cluster<'n>> {
     let mut cluster = with_one_node(net, directory)?;
