@@ -578,13 +578,17 @@ fn a_promotion_of_a_region_without_disk_space_is_refused() -> io::Result<()> {
     cluster.change_arguments(vec![label("east")]);
     cluster.launch(0)?;
     until_says(&cluster, 0, &["region", "switch", "east"], "region east: active")?;
-    cluster.change_arguments(vec![label("west"), format!("-DdataDir={}", disk.data_dir().display())]);
+    let limits = ["diskAlarmPercent=35", "diskRefusePercent=40"].map(|limit| format!("-DstateStoreConfig.{limit}"));
+    let own = [label("west"), format!("-DdataDir={}", disk.data_dir().display())];
+    cluster.change_arguments([own, limits].concat());
     cluster.launch(1)?;
     until_says(&cluster, 1, &["status"], " s behind")?;
     cluster.kill(0)?;
     disk.fill_up_to(50 << 20)?;
     until_says(&cluster, 1, &["region", "promote", "west", "--dry-run"], "free disk space first")?;
+    // The node still refuses messages, but the copies fit.
     disk.free()?;
+    disk.fill_up_to(100 << 20)?;
     until_says(&cluster, 1, &["region", "promote", "west", "--yes"], "west is the active region")
 }
 

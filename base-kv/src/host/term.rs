@@ -123,6 +123,13 @@ impl Host {
         Ok(())
     }
 
+    /// Returns the [replicas](Holding::replica) that a promotion could not copy for lack of disk space.
+    #[must_use]
+    pub fn too_large_to_copy(&self) -> Vec<u64> {
+        let replicas: Vec<_> = self.inner.replicas.read().values().cloned().collect();
+        replicas.iter().filter(|it| self.inner.check_space(it).is_err()).map(|it| it.id.counter).collect()
+    }
+
     /// Returns the replicas that have joined their range, frozen ones included. [`Holding::part`] is left to the
     /// caller.
     #[must_use]

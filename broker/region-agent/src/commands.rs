@@ -1,7 +1,7 @@
 //! Commands of operators, and the progress of a promotion.
 
-use crate::ROUTES;
 use crate::agent::{Agent, Site};
+use crate::{LAYOUT, ROUTES};
 use base_kv_api::KvError;
 use base_kv_api::balance::Liveness;
 use base_region::{Change, CompleteCopy, Event, Member, Obstacle, Refusal, Reports};
@@ -28,8 +28,9 @@ pub enum CommandError {
     /// Nothing has changed.
     #[error("no majority of the region answers")]
     Minority,
-    /// No node could copy its replicas, so the promotion would stop the old region and then wait. Nothing has changed.
-    #[error("the disks of the region are full, and a promotion copies every replica; free disk space first")]
+    /// No replica of some range can be copied, so the promotion would stop the old region and then wait. Nothing has
+    /// changed.
+    #[error("a promotion copies each range, and no disk with a replica has room for that; free disk space first")]
     DisksFull,
     /// This node can't store the record.
     #[error(transparent)]
@@ -113,9 +114,7 @@ impl Agent {
     /// Calls the nodes of a region, and returns the copy that they have, with their answers.
     async fn survey(&self, site: &impl Site, region: &str) -> Result<(CompleteCopy, Reports), CommandError> {
         let mut members: BTreeSet<Member> = self.with_record(|record| record.plan.members_of(region).collect());
-        let mut full = BTreeSet::new();
         for (id, node) in site.landscape(ROUTES).into_iter().flat_map(|landscape| landscape.nodes) {
-            full.extend(node.full.then_some(Member(id.0)));
             match node.liveness {
                 Liveness::Removed(_) => members.remove(&Member(id.0)),
                 _ if node.region_name() == Some(region) => members.insert(Member(id.0)),
@@ -136,9 +135,7 @@ impl Agent {
                 Err(CommandError::WouldFallBack { complete_before })
             }
             _ if needs_majority && answers * 2 <= members.len() => Err(CommandError::Minority),
-            Ok(_) if members.iter().all(|it| full.contains(it) || !reports.contains_key(it)) => {
-                Err(CommandError::DisksFull)
-            }
+            Ok(_) if !has_space(region, &reports) => Err(CommandError::DisksFull),
             copy => Ok((copy?, reports)),
         }
     }
@@ -162,4 +159,13 @@ impl Agent {
             waiting.missing.clear();
         }
     }
+}
+
+/// Returns whether each range has a replica in a region whose node has the disk space to copy it.
+fn has_space(region: &str, reports: &Reports) -> bool {
+    let there = reports.iter().filter(|(_, report)| report.region.as_deref() == Some(region));
+    let fitting = there.flat_map(|(node, report)| {
+        report.holdings.iter().filter(|it| !report.too_large.contains(&it.replica)).map(move |it| (*node, it))
+    });
+    CompleteCopy::choose(&LAYOUT, fitting).is_ok()
 }
