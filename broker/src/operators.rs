@@ -327,7 +327,7 @@ impl Nodes {
             LastBackup => backups.last_backup(),
             RecordBackup(backup) => backups.record_backup(backup).await?,
             BeginRestore(wanted) => backups.begin_restore(wanted).await?,
-            EndRestore { run } => backups.end_restore(&run, bridges).await?,
+            EndRestore { run, accepts_loss } => backups.end_restore(&run, accepts_loss, bridges).await?,
 
             HasTenants => node.tenants.are_several(),
             Tenants => self.tenants(),

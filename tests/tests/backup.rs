@@ -597,6 +597,15 @@ fn a_restore_of_another_part_does_not_complete_a_half_restored_stream() -> io::R
 
 #[test]
 fn a_recovery_stops_a_restore_until_that_is_repeated() -> io::Result<()> {
+    recover_during_restore(true)
+}
+
+#[test]
+fn a_recovery_stops_a_restore_until_the_loss_is_accepted() -> io::Result<()> {
+    recover_during_restore(false)
+}
+
+fn recover_during_restore(is_repeated: bool) -> io::Result<()> {
     let (net, scratch) = (Net::loopback(3), TempDir::new()?);
     let mut cluster = Cluster::start(&net, ClusterSetup::of(3)?, scratch.path(), LIMIT)?;
     let until_answered = |cluster: &Cluster<'_>, request: &str, body: &str| {
@@ -618,7 +627,8 @@ fn a_recovery_stops_a_restore_until_that_is_repeated() -> io::Result<()> {
     wait_until("the cluster is recovered", LIMIT, || Ok(cluster.run(0, &["recover", "--yes"])?.0 == Some(0)))?;
     let (status, why) = until_answered(&cluster, &end, "")?;
     assert!(status == 409 && why.contains("repeat the restore"), "{status}: {why}");
-    assert_eq!(until_answered(&cluster, &begin(&cluster)?, "")?.0, 200);
+    let next = if is_repeated { begin(&cluster)? } else { format!("{end}?acceptLoss=true") };
+    assert_eq!(until_answered(&cluster, &next, "")?.0, 200);
     Ok(())
 }
 

@@ -238,6 +238,8 @@ questions! {
     EndRestore {
         /// Number of the restore.
         run: String,
+        /// Whether to end it even if a recovery or promotion may have lost a part of it.
+        accepts_loss: bool,
     } -> RestoreEnd;
     /// Starts or ends the maintenance of the node. When the maintenance starts, the node hands its Raft leaderships
     /// over to other nodes and disconnects its clients, which then connect to other nodes.

@@ -48,8 +48,9 @@ pub(super) fn routes() -> [Route; 6] {
             .with_body_max(RECORDS_MAX)
             .answers::<RestoredPart>(),
         Route::new(POST, "/restore/{run}/end", Administer, "Ends a restore, so that the sessions get new messages")
-            .act(async |management, caller, OneRestore { run }| {
-                let end: RestoreEnd = management.ask_here(ask::EndRestore { run }).await?;
+            .act(async |management, caller, RestoreToEnd { run, accept_loss }| {
+                let accepts_loss = accept_loss.unwrap_or(false);
+                let end: RestoreEnd = management.ask_here(ask::EndRestore { run, accepts_loss }).await?;
                 if !end.is_unfinished {
                     audit!(management.gate, &caller, {}, "restored a backup");
                 }
@@ -63,6 +64,16 @@ pub(super) fn routes() -> [Route; 6] {
 struct OneRestore {
     /// Number of the restore.
     run: String,
+}
+
+/// Restore that a request ends.
+#[derive(Debug, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+struct RestoreToEnd {
+    /// Number of the restore.
+    run: String,
+    /// Ends the restore even if a recovery or promotion may have lost a part of it.
+    accept_loss: Option<bool>,
 }
 
 /// Sends a backup. The connection stays open as long as the client takes it.

@@ -10,6 +10,7 @@ use crate::services::bridges::Bridges;
 use crate::services::deletions::{Deletions, is_reused_since};
 use crate::services::errors::{check_lease, not_agreed, not_retained};
 use backup_file::{StoredWill, fits};
+use base_kv_api::RangeId;
 use base_types::{TenantId, WallMs};
 use bytes::Bytes;
 use futures_util::future::{join_all, try_join_all};
@@ -80,9 +81,9 @@ struct Progress {
     /// Tenants whose names were reused when the restore began, so that it has warned of them.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     reused: BTreeSet<String>,
-    /// The [`rollbacks`] that preceded the last attempt. Releases before 0.4.0 don't note them.
+    /// The epoch of each of the [`groups`] when the last attempt began. Releases before 0.4.0 don't note them.
     #[serde(default)]
-    rollbacks: Option<BTreeSet<u64>>,
+    epochs: Option<BTreeMap<String, u64>>,
 }
 
 impl Progress {
@@ -203,7 +204,7 @@ pub(crate) async fn keep_clients_away(
             Some(Progress { run, wanted, .. }) => {
                 let cause = format!(
                     "the restore of backup {} was interrupted, so the cluster serves clients with incomplete data \
-                     (`POST /api/v1/restore/{run}/end` accepts that for good)",
+                     (`POST /api/v1/restore/{run}/end?acceptLoss=true` accepts that for good)",
                     wanted.backup
                 );
                 node.conditions.set_because(Condition::RestoreAbandoned, cause);
@@ -260,10 +261,24 @@ fn warn_of_reuse(tenant: &str, backup: &str) -> String {
     warning
 }
 
-/// Returns the times of the recoveries and promotions that have created the current Raft groups, and may have lost
-/// writes.
-fn rollbacks(node: &Node) -> BTreeSet<u64> {
-    node.recovered_groups().into_iter().filter_map(|group| Some(group.rolled_back_at()?.0)).collect()
+/// Returns the Raft group of each range, with a name for the range.
+fn groups(node: &Node) -> impl Iterator<Item = (String, RangeId)> {
+    let single = [("dist", node.dist.lineage()), ("retain", node.retain.lineage())];
+    let single = single.into_iter().filter_map(|(store, group)| Some((store.to_owned(), group?)));
+    single.chain(node.inbox.lineages().into_iter().map(|group| (format!("inbox {}", group.id), group)))
+}
+
+/// Returns whether a range may have lost writes since it had the epoch `before`: its recovery was undone, or there was
+/// a recovery or promotion with losses.
+fn is_rolled_back(group: RangeId, before: u64) -> bool {
+    group.epoch < before || group.epoch > before && group.rolled_back_at().is_some()
+}
+
+fn rolled_back() -> AskError {
+    AskError::conflict(
+        "a recovery or promotion may have lost what was restored so far; repeat the restore, or end it with \
+         `acceptLoss=true`",
+    )
 }
 
 fn run_number(run: &str) -> Option<u64> {
@@ -287,6 +302,14 @@ impl Backups {
     async fn deletions(&self, progress: &Progress) -> Result<Deletions, AskError> {
         let tenant = (!progress.is_whole()).then(|| progress.tenant());
         Deletions::learn(&self.store, tenant.as_deref()).await
+    }
+
+    /// Fails if a range may have lost what a restore has written since its last attempt began.
+    fn check_epochs(&self, progress: &Progress) -> Result<(), AskError> {
+        let Some(epochs) = &progress.epochs else { return Ok(()) };
+        let has_lost =
+            |(name, group): (String, RangeId)| is_rolled_back(group, epochs.get(&name).copied().unwrap_or(0));
+        if groups(&self.node).any(has_lost) { Err(rolled_back()) } else { Ok(()) }
     }
 
     /// Fails if a tenant to which a restore writes was deleted since it began, or its name was reused.
@@ -336,7 +359,7 @@ impl Backups {
                 bridges,
                 deletions: None,
                 reused: BTreeSet::new(),
-                rollbacks: None,
+                epochs: None,
             })?
         };
         // This restore takes the place of an abandoned one of its tenant, whose sessions may not expire yet.
@@ -355,8 +378,9 @@ impl Backups {
         let reused = self.reused(&progress, &deletions);
         let warnings = reused.iter().map(|tenant| warn_of_reuse(tenant, &progress.wanted.backup));
         let warning = warnings.chain(self.warn_of_rollback(&progress)).reduce(|all, next| format!("{all}; {next}"));
-        let (deletions, rollbacks) = (Some(deletions), Some(rollbacks(&self.node)));
-        self.note_restore(Progress { run: run.clone(), deletions, reused, rollbacks, ..progress }).await?;
+        let epochs = Some(groups(&self.node).map(|(name, group)| (name, group.epoch)).collect());
+        self.note_restore(Progress { run: run.clone(), deletions: Some(deletions), reused, epochs, ..progress })
+            .await?;
         Ok(Restore { run, goes_on, warning })
     }
 
@@ -450,10 +474,6 @@ impl Backups {
         let Some((progress, source)) = progress.zip(run_number(run)) else {
             return Err(AskError::absent(format!("there is no restore with the number {run:?}")));
         };
-        if progress.rollbacks.as_ref().is_some_and(|earlier| !rollbacks(&self.node).is_subset(earlier)) {
-            let why = "a recovery or promotion may have lost what was restored so far; repeat the restore";
-            return Err(AskError::conflict(why));
-        }
         if u128::from(self.node.clock.wall().since(WallMs(progress.active_millis))) >= NOTED_EVERY.as_millis() {
             self.note_restore(progress.clone()).await?;
         }
@@ -463,6 +483,7 @@ impl Backups {
     /// Adds records of a backup to the stores. Returns what they did not have before, if that is known.
     pub(crate) async fn restore_records(&self, run: &str, block: Bytes) -> Result<Option<Restored>, AskError> {
         let (progress, source) = self.restore_goes_on(run).await?;
+        self.check_epochs(&progress)?;
         self.check_deletions(&progress).await?;
         self.route_search.forget(run);
         let added = Box::pin(self.add_records(progress.clone(), source, block)).await;
@@ -558,13 +579,25 @@ impl Backups {
         self.note_restore(progress).await
     }
 
-    /// Ends a restore: connects the restored sessions with their topics.
-    pub(crate) async fn end_restore(&self, run: &str, bridges: &Bridges) -> Result<RestoreEnd, AskError> {
+    /// Ends a restore: connects the restored sessions with their topics. Unless the caller `accepts_loss`, fails if a
+    /// part of it may be lost.
+    pub(crate) async fn end_restore(
+        &self,
+        run: &str,
+        accepts_loss: bool,
+        bridges: &Bridges,
+    ) -> Result<RestoreEnd, AskError> {
         let (progress, _) = self.restore_goes_on(run).await?;
         let Some(added) = self.route_search.go_on(&self.node, run, ROUTES_WITHIN).await else {
             return Ok(RestoreEnd { is_unfinished: true, ..RestoreEnd::default() });
         };
         added.map_err(|error| AskError::Failed(format!("the restored sessions get no new messages yet: {error}")))?;
+        if !accepts_loss {
+            if !self.node.recoveries_stand(&self.node.recovered_groups()).await {
+                return Err(rolled_back());
+            }
+            self.check_epochs(&progress)?;
+        }
         // Another restore of this backup may have filled other streams only in part.
         let selects = |tenant: &TenantId, name: &str| progress.selects_stream(tenant, name);
         let end = self.open_streams(&progress.wanted.backup, &selects).await?;
@@ -614,6 +647,14 @@ fn later(DueWill { mut will, due }: DueWill, session_secs: u64, backup: WallMs, 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_recovery_and_its_undoing_both_roll_a_range_back() {
+        let first = RangeId { id: 0, lineage: 1, epoch: 0 };
+        let recovered = first.recovered(WallMs(1_800_000_000_000), 0, 1);
+        assert!(is_rolled_back(recovered, first.epoch) && is_rolled_back(first, recovered.epoch));
+        assert!(!is_rolled_back(recovered, recovered.epoch) && !is_rolled_back(first, first.epoch));
+    }
 
     #[test]
     fn the_number_of_a_restore_has_sixteen_digits() {
