@@ -33,7 +33,8 @@ impl Group<'_> {
 
     /// Returns whether a node can get a vote. One with a full disk can't catch up, so it must have the data already.
     fn can_vote(&self, node: &NodeView) -> bool {
-        takes(node) && (!node.full || self.members.iter().any(|it| it.home == node.run.node && self.follows(it)))
+        let has_data = |it: &Member| it.home == node.run.node && (it.caught_up || it.replica == self.leader.replica);
+        takes(node) && (!node.full || self.members.iter().any(has_data))
     }
 }
 

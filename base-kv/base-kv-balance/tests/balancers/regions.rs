@@ -68,16 +68,19 @@ fn a_switch_moves_the_replicas_then_the_votes_and_then_the_leader() {
 
 #[test]
 fn a_switch_does_not_wait_for_a_minority_of_full_disks() {
-    let with_full = |full: &[u64]| {
+    let with_full = |full: &[u64], matched| {
         let mut landscape = with_active(range(6, &[1, 2, 3], &[4, 5, 6]), "west");
         for id in full {
             node(&mut landscape, *id).full = true;
-            leader(&mut landscape).matched.insert(on(*id), 0);
+            leader(&mut landscape).matched.insert(on(*id), matched);
         }
         decide(&landscape, 0)
     };
-    assert_eq!(with_full(&[6]), change(&[1, 2, 3, 4, 5]));
-    assert!(is_quiet(&with_full(&[5, 6])));
+    for matched in [0, 1] {
+        assert_eq!(with_full(&[6], matched), change(&[1, 2, 3, 4, 5]));
+        assert!(is_quiet(&with_full(&[5, 6], matched)));
+    }
+    assert_eq!(with_full(&[6], 1000), change(&[1, 4, 5, 6]));
 }
 
 #[test]
