@@ -270,7 +270,10 @@ impl SharedSettings {
 
     async fn adopt_shared(&self, shared: &[(NodeId, Bytes)], lineages: &Lineages, own: Own) {
         let others = shared.iter().filter_map(|(node, bytes)| Some((*node, decode(bytes)?))).collect();
-        if let Err(error) = self.adopt(others, lineages, own).await {
+        let is_reported = self.owner().await.is_unwritten();
+        if let Err(error) = self.adopt(others, lineages, own).await
+            && !is_reported
+        {
             warn!(
                 %error,
                 "this node can't store changed {}, so it has the old ones if it restarts without other nodes; check \
@@ -350,8 +353,12 @@ impl SharedSettings {
                 merge(entries, new, now);
             }
         });
-        change.await?;
-        if is_current { self.confirmed(&versions).await } else { Err(AgreeError::Outdated) }
+        let written = change.await;
+        if !is_current {
+            return Err(AgreeError::Outdated);
+        }
+        written?;
+        self.confirmed(&versions).await
     }
 
     /// Waits until all live nodes of this cluster have confirmed these versions of settings by gossip, and returns
@@ -526,6 +533,8 @@ mod tests {
         let (settings, path) = (alone(folder.path()), file("bans", folder.path()));
         std::fs::create_dir(&path).unwrap();
         assert!(matches!(settings.set("a", json!(1)).await, Err(AgreeError::Write { .. })));
+        let outdated = settings.set_all(vec![("a".into(), json!(2))], &[("a".into(), None)].into()).await;
+        assert!(matches!(outdated, Err(AgreeError::Outdated)), "{outdated:?}");
         std::fs::remove_dir(&path).unwrap();
         settings.change(|_, _, _| {}).await.unwrap();
         assert_eq!(alone(folder.path()).get("a").value, json!(1));

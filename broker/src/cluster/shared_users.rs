@@ -298,7 +298,7 @@ impl SharedUsers {
                 match answer {
                     Ok(true) => _ = confirmed.insert(member.run.node),
                     Err(CallError::Refused { .. }) => {
-                        late.push(format!("{} (starts, or runs an earlier release)", member.addr));
+                        late.push(format!("{} (starts, can't write, or runs an earlier release)", member.addr));
                     }
                     Ok(false) | Err(_) => late.push(member.addr.to_string()),
                 }
