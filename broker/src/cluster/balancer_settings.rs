@@ -3,6 +3,7 @@
 
 use super::balancer_changes::BalancerChange;
 use super::shared_settings::Entries;
+use base_kv_api::balance::Landscape;
 use base_kv_balance::{BalancerError, BalancerSpec, Controller, ProgramSpec, Registry, ReplicaCnt, StoreSetup};
 use base_kv_program::Program;
 use hermod_data_path::sessions::SESSIONS;
@@ -16,6 +17,7 @@ use tokio::sync::{Notify, watch};
 
 const REPLICA_CNT: &str = "ReplicaCntBalancer";
 const VOTERS: &str = "votersPerRange";
+const SPREAD_OVER: &str = "spreadVotersOver";
 
 /// Settings of the balancers that place the replicas of one store.
 pub(crate) struct BalancerSettings {
@@ -106,6 +108,15 @@ impl BalancerSettings {
     /// Returns the configured number of voters for each Raft group (range) of the store.
     pub(crate) fn voters(&self) -> u32 {
         self.voters.load(Ordering::Relaxed)
+    }
+
+    /// Gives all nodes in a landscape the `spreadVotersOver` that an operator has set for the cluster, if any. It
+    /// decides whether there is a standby region, and the last report of a node may be older.
+    pub(crate) fn apply_spreading(&self, landscape: &mut Landscape) {
+        let Some(Value::String(label)) = self.change(REPLICA_CNT).options.remove(SPREAD_OVER) else { return };
+        for node in landscape.nodes.values_mut() {
+            node.settings.insert(format!("{REPLICA_CNT}.{SPREAD_OVER}"), label.clone());
+        }
     }
 
     fn change(&self, name: &str) -> BalancerChange {

@@ -41,6 +41,7 @@ impl Control {
             ..picture.landscape(self.store, self.host.replicas(self.store))
         };
         self.mark_unmet(&mut landscape, &members);
+        self.settings.apply_spreading(&mut landscape);
         // The expected nodes count like seeds.
         let met = landscape.nodes.values().filter(|node| node.liveness == Liveness::Alive && node.known).count();
         landscape.missing_seeds = landscape.missing_seeds.max(self.expected_nodes.saturating_sub(met));
