@@ -816,7 +816,7 @@ fn a_survivor_is_backed_up_without_quorum_also_after_a_restart() -> io::Result<(
     let checked = run(&new, &["backup", "check", &path("second")])?;
     assert!(checked.contains("may be stale") && !checked.contains("a complete backup"), "{checked}");
     let restored = run(&new, &["restore", &path("second")])?;
-    assert!(restored.contains("may be stale") && restored.contains("Remove any that you had revoked"), "{restored}");
+    assert!(restored.contains("may be stale") && restored.contains("Repeat any later removals"), "{restored}");
     let tokens = run(&new, &["token", "list"])?;
     assert!(tokens.contains("kept") && !tokens.contains("revoked"), "{tokens}");
     assert_eq!(new.metric("hermod_retained_messages")?, 1.0);

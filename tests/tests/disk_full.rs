@@ -570,13 +570,13 @@ fn a_switch_to_a_region_with_two_full_disks_of_three_is_refused() -> io::Result<
 fn a_promotion_of_a_region_without_disk_space_is_refused() -> io::Result<()> {
     let Some(disk) = SmallDisk::mount()? else { return Ok(()) };
     let (net, scratch) = (Net::loopback(2), TempDir::new()?);
-    let mut cluster = Cluster::prepare(&net, ClusterSetup { voters: 1, ..ClusterSetup::of(1)? }, scratch.path())?;
+    let mut cluster = Cluster::prepare(&net, ClusterSetup::of(2)?, scratch.path())?;
     let label = |region: &str| format!("-DclusterConfig.labels=region={region}");
     let until_says = |cluster: &Cluster<'_>, node: usize, command: &[&str], text: &str| {
         wait_until(&format!("{command:?} says {text:?}"), LIMIT, || Ok(cluster.run(node, command)?.1.contains(text)))
     };
     cluster.change_arguments(vec![label("east")]);
-    cluster.launch(0)?;
+    cluster.launch_with_seeds(0, &[0])?;
     until_says(&cluster, 0, &["region", "switch", "east"], "region east: active")?;
     let limits = ["diskAlarmPercent=35", "diskRefusePercent=40"].map(|limit| format!("-DstateStoreConfig.{limit}"));
     let own = [label("west"), format!("-DdataDir={}", disk.data_dir().display())];
