@@ -45,8 +45,8 @@ fn start_in_cluster(membership: &Arc<Membership>, node: &Arc<Node>, network: &Ne
     let (gossip, host) = (membership.cluster.clone(), Arc::clone(&membership.status.host));
     service("copies", stop, cluster::copies::share(gossip.clone(), Arc::clone(&host), stop.clone()));
     service("disk space", stop, cluster::room::share(gossip, Arc::clone(node), host, stop.clone()));
-    let (status, access) = (Arc::clone(&membership.status), Arc::clone(&node.access));
-    service("other clusters", stop, cluster::watch_other_clusters(status, access, stop.clone()));
+    let (status, node) = (Arc::clone(&membership.status), Arc::clone(node));
+    service("other clusters", stop, cluster::watch_other_clusters(status, node, stop.clone()));
 }
 
 /// Starts the threads that serve the clients (shards).

@@ -10,7 +10,7 @@ use super::status::Status;
 use super::{lineage, shared_settings, shared_users};
 use base_kv::Host;
 use base_kv_api::{Met, OtherLineage};
-use mqtt_auth::Access;
+use hermod_data_path::delivery::node::Node;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -38,7 +38,7 @@ pub(crate) fn count_gossiped_metadata(host: &Host, data_dir: PathBuf) {
 
 /// Checks regularly whether gossip has found another cluster. Joins that cluster if it outranks this one, or if an
 /// operator has chosen to archive the data of this cluster. Ends when `stop` is cancelled.
-pub(crate) async fn run(status: Arc<Status>, access: Arc<Access>, stop: CancellationToken) {
+pub(crate) async fn run(status: Arc<Status>, node: Arc<Node>, stop: CancellationToken) {
     let mut seen: Option<(OtherLineage, Instant)> = None;
     let mut reminded: Option<Instant> = None;
     let mut waits = false;
@@ -64,8 +64,13 @@ pub(crate) async fn run(status: Arc<Status>, access: Arc<Access>, stop: Cancella
         }
         let leader = status.name_of(other.leader.1);
         let precedence = status.active_region.agent.precedence_beside(other.leader.1);
-        let keeps_settings = access.has_cluster_rules() || status.active_region.get().is_some();
-        match status.host.meet_ranked(&other, precedence, keeps_settings).await {
+        let keeps_settings = node.access.has_cluster_rules() || status.active_region.get().is_some();
+        let met = status.host.meet_ranked(&other, precedence, keeps_settings).await;
+        if matches!(met, Ok(Met::GaveWay | Met::Archived)) {
+            // The routes of the other cluster can arrive before its bans.
+            node.end_live_subscribers();
+        }
+        match met {
             Ok(Met::GoesOn) => {}
             Ok(Met::GaveWay) => info!(
                 other = leader,

@@ -117,6 +117,7 @@ impl Nodes {
         };
         let discarded = self.metadata.store.pending().into_iter().map(|change| change.what).collect();
         let archives = self.host.leave_lineage(&other).await.map_err(AskError::conflict)?;
+        self.node.end_live_subscribers();
         let archives = archives.iter().map(ToString::to_string).collect();
         Ok(CreatedArchives { archives, joins: status.name_of(other.leader.1), discarded })
     }

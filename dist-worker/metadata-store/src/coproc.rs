@@ -67,6 +67,7 @@ impl<C: Coproc> Coproc for MetadataCoproc<C> {
     }
 
     fn on_archived(&mut self) {
+        self.feed.send(Touched::All);
         self.other.on_archived();
     }
 

@@ -142,6 +142,11 @@ impl Node {
         ConnectionOrder { incarnation: 0, number: self.client_connections.stamp(self.clock.wall().max(after)).0 }
     }
 
+    /// Disconnects the subscribers without a persistent session, so that they log in and subscribe again.
+    pub fn end_live_subscribers(&self) {
+        self.shards.iter().for_each(|shard| shard.send(ShardCommand::Missed));
+    }
+
     /// Returns whether the stores have kept a client waiting for too long, or have failed it, since the last call.
     pub fn commits_are_stalled(&self) -> bool {
         self.late.take()

@@ -137,6 +137,6 @@ impl RetainListener for StoreEvents {
         warn!(
             "this node lagged behind and loaded a Raft snapshot instead of each change of the retained messages, so its subscribers may have missed some of these changes. This node disconnects subscribers without a persistent session, so that they connect again"
         );
-        node.shards.iter().for_each(|shard| shard.send(ShardCommand::Missed));
+        node.end_live_subscribers();
     }
 }

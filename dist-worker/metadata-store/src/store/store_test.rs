@@ -390,6 +390,15 @@ async fn a_replica_that_has_lost_the_import_lifts_no_ban_while_the_interim_rows_
     assert_eq!(view.cached_row(&thief), Some(row("gossiped")));
 }
 
+/// Otherwise the node would go on admitting clients with the rows of the cluster that it has left.
+#[test]
+fn the_rows_are_read_again_when_their_replica_is_archived() {
+    let (mut coproc, feed) = MetadataCoproc::new(Neighbor);
+    assert!(feed.is_settled());
+    base_kv_api::Coproc::on_archived(&mut coproc);
+    assert!(!feed.is_settled());
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_node_that_joins_a_cluster_without_tables_waits_for_its_interim_rows() {
     let cluster = Cluster::start().await;
