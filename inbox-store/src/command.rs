@@ -278,7 +278,7 @@ pub(crate) enum Command {
     Forget {
         sources: Vec<KnownSource>,
     },
-    /// Records that a recovery has lost nothing. Only the recovery itself writes this command.
+    /// Records a recovery or promotion, and when the last loss was. Only the recovery itself writes this command.
     Lossless(Lossless),
     /// Takes a step of the move from a single range to several new ones.
     Step {

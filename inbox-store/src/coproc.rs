@@ -214,8 +214,8 @@ impl Coproc for InboxCoproc {
         self.shared.interrupt_all();
     }
 
-    fn after_lossless_recovery(&self, before: RangeId, after: RangeId, log_format: u32) -> Option<Bytes> {
-        let period = Lossless { after: before.rolled_back_at()?, upto: after.rolled_back_at()? };
+    fn after_recovery(&self, whole: Option<RangeId>, after: RangeId, log_format: u32) -> Option<Bytes> {
+        let period = Lossless { after: whole.unwrap_or(after).rolled_back_at()?, upto: after.rolled_back_at()? };
         (log_format >= command::FREEING_FORMAT).then(|| command::lossless(period))
     }
 

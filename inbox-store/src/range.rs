@@ -198,8 +198,12 @@ impl SessionRange {
         if let Some(will) = attach.will.as_mut().filter(|_| !self.range.may_write(PEER_FORMAT)) {
             will.sender = WillSender::default();
         }
-        let mut pending = PendingAttach::begin(self, &attach);
         let is_stamped = self.range.may_write(command::STAMPED_FORMAT);
+        if !is_stamped && self.is_remote() {
+            // The Raft log records no recoveries yet, so this command must name the latest one.
+            self.fresh().await?;
+        }
+        let mut pending = PendingAttach::begin(self, &attach);
         let form = if is_stamped { command::AttachForm::Stamped { seen } } else { command::AttachForm::Timed };
         let command = command::attach(&attach, pending.token, self.number, form);
         let recovery = || self.last_recovery().filter(|_| self.range.may_write(command::RESUMING_FORMAT));
@@ -220,15 +224,16 @@ impl SessionRange {
         result
     }
 
-    /// Returns when the range was last promoted or recovered, unless it has never lost a write. Commands name this
-    /// time, and the replicas derive that of the last possible loss from it.
+    /// Returns when the range was last promoted or recovered as far as this node knows, unless it has never lost a
+    /// write. Commands name this time, for the recoveries that the Raft log does not record.
     pub(crate) fn last_recovery(&self) -> Option<WallMs> {
         self.lineage()?.rolled_back_at()
     }
 
     /// Returns when the range was last promoted, or recovered with a possible loss. Needs a replica on this node.
     pub(crate) fn last_loss(&self) -> Option<WallMs> {
-        self.last_recovery().map(|at| self.handle.shared.state.lock().last_loss(at))
+        let named = self.last_recovery();
+        self.handle.shared.state.lock().last_loss(named)
     }
 
     pub(crate) async fn detach(&self, detach: Detach) -> Result<(), InboxError> {

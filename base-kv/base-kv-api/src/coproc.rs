@@ -65,11 +65,11 @@ pub trait Coproc: Send + 'static {
     /// which.
     fn on_other_group(&mut self) {}
 
-    /// Returns a command for the Raft group `after`, which continues `before` and provably has all its acknowledged
-    /// writes. The group applies the command after those writes, and before any new one. The command must not need a
-    /// newer format than `log_format`.
-    fn after_lossless_recovery(&self, before: RangeId, after: RangeId, log_format: u32) -> Option<Bytes> {
-        let _ = (before, after, log_format);
+    /// Returns a command for the Raft group `after`, which a recovery or promotion creates. `whole` is the previous
+    /// group, if `after` provably has all its acknowledged writes. The group applies the command after the surviving
+    /// writes, and before any new one. The command must not need a newer format than `log_format`.
+    fn after_recovery(&self, whole: Option<RangeId>, after: RangeId, log_format: u32) -> Option<Bytes> {
+        let _ = (whole, after, log_format);
         None
     }
 

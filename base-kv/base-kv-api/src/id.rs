@@ -100,7 +100,7 @@ impl RangeId {
     pub fn recovered_without_loss(self, at: WallMs, above: u64, random: u64) -> Self {
         match self.rolled_back_at() {
             // The id has room for one time only, and must not hide the earlier loss. A store that needs the time of
-            // that loss keeps it (`Coproc::after_lossless_recovery`).
+            // that loss keeps it (`Coproc::after_recovery`).
             Some(_) => self.recovered(at, above, random),
             None => self.continued(0, at, above, random & !Epoch::LOSSLESS_BITS | Epoch::LOSSLESS),
         }

@@ -294,7 +294,7 @@ impl Inner {
             known: order.known.clone(),
         };
         let log_format = self.shared.log_format.writes();
-        let first = is_lossless.then(|| old.machine.after_lossless_recovery(order.range, later, log_format)).flatten();
+        let first = old.machine.after_recovery(is_lossless.then_some(order.range), later, log_format);
         let first = first.map(|command| Proposal::without_proposer(&command, at));
         self.switch(&mut slots, &client, &old, to, (copied, first), &report).await?;
         tracing::warn!(

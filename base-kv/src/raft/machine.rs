@@ -299,9 +299,9 @@ impl Machine {
         self.coproc.lock().keeps_data()
     }
 
-    /// Returns the coprocessor's first command for the Raft group `after`, which continues `before` without a loss.
-    pub(crate) fn after_lossless_recovery(&self, before: RangeId, after: RangeId, log_format: u32) -> Option<Bytes> {
-        self.coproc.lock().after_lossless_recovery(before, after, log_format)
+    /// See [`Coproc::after_recovery`].
+    pub(crate) fn after_recovery(&self, whole: Option<RangeId>, after: RangeId, log_format: u32) -> Option<Bytes> {
+        self.coproc.lock().after_recovery(whole, after, log_format)
     }
 
     /// Waits until all log entries up to an index are applied.

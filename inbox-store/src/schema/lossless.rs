@@ -1,4 +1,5 @@
-//! Recoveries that have lost nothing, after one that may have. The id of the range shows only the time of the latest.
+//! Latest recovery or promotion that may have lost writes, and the lossless recoveries after it. The id of the range
+//! shows only the time of the last of them, and a node without a replica may not know that id yet.
 //! Key: kind (1 byte). Value: both times of [`Lossless`], as varints.
 
 use super::KeyKind;
@@ -13,7 +14,7 @@ pub(crate) const KEY: [u8; 1] = [KeyKind::Lossless as u8];
 pub(crate) struct Lossless {
     /// Time of the recovery or promotion before the period.
     pub(crate) after: WallMs,
-    /// Time of the last recovery in the period.
+    /// Time of the last recovery in the period, or `after` if there is none.
     pub(crate) upto: WallMs,
 }
 

@@ -52,7 +52,7 @@ impl State {
         if self.is_superseded(attach, form) || self.has_changed(cx, attach) {
             return Ok(reply::superseded());
         }
-        let recovered_at = self.last_loss(WallMs(recovered_at)).0.max(self.inherited_recovery().map_or(0, |at| at.0));
+        let recovered_at = self.last_loss(Some(WallMs(recovered_at))).map_or(0, |at| at.0);
         self.cancel_deferred_wills(cx, attach, space)?;
         let earlier = self.names.get(&attach.inbox).and_then(|incarnation| self.inboxes.get(incarnation));
         // Nodes that send an older form can't read this number in the reply.

@@ -22,7 +22,7 @@ impl State {
         from: &InboundOrigin,
         space: &mut dyn KvSpace,
     ) -> Result<Bytes, KvError> {
-        let recovered_at = insert.context.recovered_at.map(|at| self.last_loss(at)).max(self.inherited_recovery());
+        let recovered_at = self.last_loss(insert.context.recovered_at);
         let Some(publisher) = self.owned(from.version) else { return Ok(reply::fenced()) };
         let known = publisher.inbound.get(&from.packet_id).copied();
         let repeated = known.filter(|known| known.may_be(from.content, recovered_at));
@@ -75,7 +75,7 @@ impl State {
         space: &mut dyn KvSpace,
     ) -> Result<Bytes, KvError> {
         let &NumberCommand { version, packet_id, content, recovered_at, .. } = command;
-        let recovered_at = recovered_at.map(|at| self.last_loss(at)).max(self.inherited_recovery());
+        let recovered_at = self.last_loss(recovered_at);
         let Some(publisher) = self.owned(version) else { return Ok(reply::fenced()) };
         let known =
             publisher.inbound.get(&packet_id).filter(|known| known.may_be(Some(content), recovered_at)).copied();

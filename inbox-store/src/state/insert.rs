@@ -103,8 +103,7 @@ impl State {
                 outcomes.push(if exists { InsertOutcome::Stored } else { InsertOutcome::NoInbox });
                 continue;
             }
-            let inherited = self.inherited_recovery().filter(|_| receiver.qos == QoS::ExactlyOnce);
-            let recovered_at = insert.context.recovered_at.map(|at| self.last_loss(at)).max(inherited);
+            let recovered_at = self.last_loss(insert.context.recovered_at).filter(|_| receiver.qos == QoS::ExactlyOnce);
             let found = self.inboxes.get_mut(&receiver.incarnation);
             let found = found.filter(|inbox| inbox.tag == receiver.tag && inbox.id.tenant == insert.tenant);
             let accepts = found.as_ref().map_or(Ok(Accepts::Nothing), |it| it.accepts(cx, insert, receiver, space))?;

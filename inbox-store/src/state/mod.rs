@@ -99,7 +99,7 @@ pub(crate) struct State {
     remote_nodes: RemoteNodes,
     /// Progress of this range in the move of the sessions to new ranges; `None` if there is no such move.
     spreading: Option<Spreading>,
-    /// Latest recoveries that have lost nothing, although the id of the range can't show it.
+    /// Period since the last possible loss; `None` if no recovery has recorded one.
     lossless: Option<Lossless>,
     /// Sessions that are copied to this new range, loaded before it serves them, so that their clients need not wait
     /// for that.

@@ -17,14 +17,18 @@ use inbox_api::{Freeing, PACKET_IDS};
 const UNANSWERED_MAX: u8 = 3;
 
 impl State {
-    /// Returns the time of the last recovery that may have lost writes, up to the recovery at the time `named`.
-    pub(crate) fn last_loss(&self, named: WallMs) -> WallMs {
-        self.lossless.filter(|period| named <= period.upto).map_or(named, |period| named.min(period.after))
+    /// Returns the time of the last recovery or promotion that may have lost writes.
+    ///
+    /// `named` is the last recovery that the node of a command knows of, and that node may be behind. It counts only if
+    /// the Raft log has no record of it, because release 0.3.0 was still running.
+    pub(crate) fn last_loss(&self, named: Option<WallMs>) -> Option<WallMs> {
+        let recorded = self.lossless.filter(|period| named <= Some(period.upto));
+        recorded.map(|period| period.after).or(named).max(self.inherited_recovery())
     }
 
     /// Stores a period without a loss, joined to the previous one if no loss lies between them.
     pub(super) fn note_lossless(&mut self, period: Lossless, space: &mut dyn KvSpace) -> Bytes {
-        let joined = Lossless { after: self.last_loss(period.after), ..period };
+        let joined = Lossless { after: self.last_loss(Some(period.after)).unwrap_or(period.after), ..period };
         let mut value: Vec<u8> = Vec::new();
         joined.encode_to(&mut value);
         space.put(&lossless::KEY, &value);

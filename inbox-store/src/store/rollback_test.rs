@@ -8,7 +8,7 @@ use crate::{ImportedSession, ImportedState, InboxConfig, InboxCoproc, command};
 use base_kv_api::testing::MemSpace;
 use base_kv_api::{ApplyCx, Coproc, NEWEST_LOG_FORMAT, RangeClient, RangeId};
 use base_types::{Message, PacketId, QoS, WallMs};
-use inbox_api::{Attach, Commit, Freeing, Insert, Origin, PACKET_IDS, SessionVersion};
+use inbox_api::{Attach, Commit, Freeing, InboxReceiver, Insert, Origin, PACKET_IDS, SessionVersion};
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -24,7 +24,8 @@ async fn free(node: &Node, version: SessionVersion, step: Freeing) {
 
 async fn queue(node: &Node, version: SessionVersion) {
     let message = Arc::new(Message { qos: QoS::ExactlyOnce, ..message(b"x") });
-    node.store.insert(Insert { message, ..insert(b"", vec![to("c", version.incarnation)]) }).await.unwrap();
+    let receiver = InboxReceiver { qos: QoS::ExactlyOnce, ..to("c", version.incarnation) };
+    node.store.insert(Insert { message, ..insert(b"", vec![receiver]) }).await.unwrap();
 }
 
 /// Imports a session whose messages below 9 may have been sent.
@@ -147,16 +148,20 @@ async fn a_retry_after_a_lossless_recovery_is_queued_once() {
     assert_eq!(publish(&node, connect(&node, at.0 + 1).await.0).await, 1);
 }
 
+/// Applies the command with which a recovery begins the new Raft log.
+async fn begin_log(range: &Restricted, before: RangeId, after: RangeId, is_lossless: bool) {
+    let coproc = InboxCoproc::new(InboxConfig::new(NODE)).0;
+    let first = |format| coproc.after_recovery(is_lossless.then_some(before), after, format);
+    assert_eq!(first(4), None, "release 0.3.0 can't read it");
+    range.mutate(first(NEWEST_LOG_FORMAT).unwrap()).await.unwrap();
+}
+
 /// Recovers the range once more, a minute after the last time, and returns the time of the recovery.
 async fn recover_again(range: &Restricted, is_lossless: bool) -> u64 {
     let before = range.lineage().unwrap();
     let at = before.recovered_at().unwrap().plus_secs(60);
     let after = if is_lossless { before.recovered_without_loss(at, 0, 1) } else { before.recovered(at, 0, 1) };
-    if is_lossless {
-        let coproc = InboxCoproc::new(InboxConfig::new(NODE)).0;
-        assert_eq!(coproc.after_lossless_recovery(before, after, 4), None, "release 0.3.0 can't read it");
-        range.mutate(coproc.after_lossless_recovery(before, after, NEWEST_LOG_FORMAT).unwrap()).await.unwrap();
-    }
+    begin_log(range, before, after, is_lossless).await;
     *range.id.lock() = Some(after);
     at.0
 }
@@ -191,6 +196,33 @@ async fn a_lossless_recovery_hides_no_lossy_one_since_the_last_connection() {
     }
 }
 
+/// Recovers the range with a loss, of which the node that sends the commands knows nothing yet, as if it had no replica.
+async fn recover_unnoticed(range: &Restricted) -> u64 {
+    let before = RangeId { id: 0, lineage: 1, epoch: 1 };
+    let after = before.recovered(WallMs(1_800_000_000_000), 0, 1);
+    begin_log(range, before, after, false).await;
+    after.recovered_at().unwrap().0
+}
+
+#[tokio::test]
+async fn a_client_frees_its_packet_ids_although_its_node_has_not_noticed_the_recovery() {
+    let (node, range) = Node::restricted(NEWEST_LOG_FORMAT);
+    connect(&node, START.0).await;
+    let at = recover_unnoticed(&range).await;
+    assert_eq!(connect(&node, at + 1).await.1, 1..1 + PACKET_IDS);
+    recover(&range);
+    assert_eq!(connect(&node, at + 2).await.1, 1..1 + PACKET_IDS);
+}
+
+#[tokio::test]
+async fn a_packet_id_whose_release_was_lost_can_be_reused_at_a_node_that_has_not_noticed_the_recovery() {
+    let (node, range) = Node::restricted(NEWEST_LOG_FORMAT);
+    let (version, _) = connect(&node, START.0).await;
+    assert_eq!(publish(&node, version).await, 1);
+    recover_unnoticed(&range).await;
+    assert_eq!([publish(&node, version).await, publish(&node, version).await], [2, 2]);
+}
+
 #[test]
 fn a_replica_that_starts_again_knows_which_recoveries_have_lost_nothing() {
     let period = Lossless { after: WallMs(10), upto: WallMs(20) };
@@ -198,7 +230,8 @@ fn a_replica_that_starts_again_knows_which_recoveries_have_lost_nothing() {
     let cx = ApplyCx { index: 1, position: 0, stamped: START, counts: true };
     State::new(config.clone()).mutate(&cx, &command::lossless(period), &mut space).unwrap();
     let state = State::from_keys(config, &space).unwrap();
-    assert_eq!([5, 10, 15, 20, 21].map(|named| state.last_loss(WallMs(named)).0), [5, 10, 10, 10, 21]);
+    assert_eq!([5, 10, 15, 20, 21].map(|named| state.last_loss(Some(WallMs(named))).unwrap().0), [10, 10, 10, 10, 21]);
+    assert_eq!(state.last_loss(None), Some(WallMs(10)));
 }
 
 #[tokio::test]
