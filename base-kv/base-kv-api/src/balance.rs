@@ -65,6 +65,13 @@ impl Landscape {
         labels.chunk_by(|a, b| a == b).find(|same| same.len() > half).map(|same| same[0])
     }
 
+    /// Replaces the value of `spreadVotersOver` that the nodes report.
+    pub fn set_spread_label(&mut self, label: &str) {
+        for node in self.nodes.values_mut() {
+            node.settings.insert(SPREAD_OVER.to_owned(), label.to_owned());
+        }
+    }
+
     /// Sets [`NodeView::region`] of all nodes, for a cluster whose active region has this name.
     pub fn set_active_region(&mut self, name: &str) {
         let wants = |node: &NodeView| {

@@ -185,6 +185,8 @@ impl BalancerKind for ReplicaCnt {
 impl ReplicaCnt {
     /// Name of the option [`ReplicaCntOptions::learners_per_range`].
     pub const LEARNERS: &'static str = "learnersPerRange";
+    /// Name of the option [`ReplicaCntOptions::spread_voters_over`].
+    pub const SPREAD_OVER: &'static str = "spreadVotersOver";
     /// Name of the option [`ReplicaCntOptions::replace_dead_after_sec`].
     pub const DEAD_AFTER: &'static str = "replaceDeadAfterSec";
     /// Name of the option [`ReplicaCntOptions::replace_left_after_sec`].
@@ -518,7 +520,7 @@ impl Balancer for ReplicaCnt {
             (Self::LEARNERS, learners.map_or("-1".to_owned(), |learners| learners.to_string())),
             (Self::DEAD_AFTER, dead_after.as_secs().to_string()),
             (Self::LEFT_AFTER, left_after.as_secs().to_string()),
-            (spread::OVER, spread_over.clone().unwrap_or_default()),
+            (Self::SPREAD_OVER, spread_over.clone().unwrap_or_default()),
         ]
     }
 

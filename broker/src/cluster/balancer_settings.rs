@@ -17,7 +17,6 @@ use tokio::sync::{Notify, watch};
 
 const REPLICA_CNT: &str = "ReplicaCntBalancer";
 const VOTERS: &str = "votersPerRange";
-const SPREAD_OVER: &str = "spreadVotersOver";
 
 /// Settings of the balancers that place the replicas of one store.
 pub(crate) struct BalancerSettings {
@@ -110,12 +109,15 @@ impl BalancerSettings {
         self.voters.load(Ordering::Relaxed)
     }
 
-    /// Gives all nodes in a landscape the `spreadVotersOver` that an operator has set for the cluster, if any. It
-    /// decides whether there is a standby region, and the last report of a node may be older.
+    /// Gives all nodes in a landscape the `spreadVotersOver` that an operator has set for the cluster, if it is in
+    /// force. It decides whether there is a standby region, and the last report of a node may be older.
     pub(crate) fn apply_spreading(&self, landscape: &mut Landscape) {
-        let Some(Value::String(label)) = self.change(REPLICA_CNT).options.remove(SPREAD_OVER) else { return };
-        for node in landscape.nodes.values_mut() {
-            node.settings.insert(format!("{REPLICA_CNT}.{SPREAD_OVER}"), label.clone());
+        let Some(changed) = self.change(REPLICA_CNT).options.remove(ReplicaCnt::SPREAD_OVER) else { return };
+        let in_force = self.find(REPLICA_CNT).ok().filter(|balancer| balancer.is_enabled);
+        if let Some(label) = changed.as_str()
+            && in_force.is_some_and(|balancer| balancer.options.get(ReplicaCnt::SPREAD_OVER) == Some(&changed))
+        {
+            landscape.set_spread_label(label);
         }
     }
 
@@ -235,7 +237,7 @@ mod tests {
     use super::*;
     use crate::cluster::balancer_changes::key;
     use crate::cluster::shared_settings::Entry;
-    use base_types::NodeId;
+    use base_types::{Incarnation, NodeId, NodeRun};
     use serde_json::json;
 
     fn options(value: Value) -> Map<String, Value> {
@@ -272,6 +274,21 @@ mod tests {
         };
         assert_eq!(voters(json!(5)), 5);
         assert_eq!(voters(json!("many")), 3, "an invalid option has no effect");
+    }
+
+    #[test]
+    fn a_changed_label_for_spreading_counts_only_while_it_is_in_force() {
+        let label = |enabled, options| {
+            let run = NodeRun { node: NodeId(1), incarnation: Incarnation(1) };
+            let mut landscape = Landscape::alone(run, "inbox", Vec::new());
+            changed(REPLICA_CNT, enabled, options).apply_spreading(&mut landscape);
+            landscape.spread_label().map(str::to_owned)
+        };
+        assert_eq!(label(None, json!({ "spreadVotersOver": "region" })).as_deref(), Some("region"));
+        assert_eq!(label(None, json!({ "spreadVotersOver": "" })).as_deref(), Some(""));
+        assert_eq!(label(None, json!({ "votersPerRange": 5 })), None);
+        assert_eq!(label(Some(false), json!({ "spreadVotersOver": "region" })), None);
+        assert_eq!(label(None, json!({ "spreadVotersOver": "region", "votersPerRange": "many" })), None);
     }
 
     #[test]

@@ -13,14 +13,11 @@ use base_kv_api::balance::Landscape;
 use base_types::NodeId;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Option of `ReplicaCntBalancer` with the name of the label.
-pub(super) const OVER: &str = "spreadVotersOver";
-
 /// Returns the label for which the voters are spread, and the live nodes that lack it. Returns `None` if the voters are
 /// not spread or no node lacks the label.
 #[must_use]
 pub fn unlabelled(landscape: &Landscape) -> Option<(String, Vec<NodeId>)> {
-    let option = format!("{}.{OVER}", ReplicaCnt::NAME);
+    let option = format!("{}.{}", ReplicaCnt::NAME, ReplicaCnt::SPREAD_OVER);
     let label = landscape.nodes.get(&landscape.me)?.settings.get(&option).filter(|label| !label.is_empty())?;
     let lacks = landscape.nodes.iter().filter(|(_, node)| is_alive(node) && !node.labels.contains_key(label));
     let lacks: Vec<NodeId> = lacks.map(|(node, _)| *node).collect();
@@ -123,7 +120,9 @@ mod tests {
     #[test]
     fn an_empty_label_spreads_nothing_and_a_strange_one_is_refused() {
         let build = |label: &str| ReplicaCnt::new(&options(label), &StoreSetup::default());
-        assert!(build("").is_ok_and(|balancer| balancer.settings().iter().any(|it| *it == (OVER, String::new()))));
+        assert!(
+            build("").is_ok_and(|balancer| balancer.settings().contains(&(ReplicaCnt::SPREAD_OVER, String::new())))
+        );
         assert!(build("rack").is_ok());
         assert!(build("a rack").is_err());
     }
