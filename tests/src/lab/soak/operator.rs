@@ -82,6 +82,11 @@ impl Site<'_> {
     /// Waits until `hermod status` names no problem, and checks that all publishers are served then. Meanwhile, evicts
     /// the nodes that are gone for good, with the command that the status prints.
     pub(super) fn until_healthy(&mut self) -> io::Result<()> {
+        self.until_healthy_but(&[])
+    }
+
+    /// Like [`Self::until_healthy`], but accepts the problems whose lines contain one of the `expected` texts.
+    pub(super) fn until_healthy_but(&mut self, expected: &[&str]) -> io::Result<()> {
         self.until(TIMEOUT, |site| {
             site.check_nodes()?;
             let (is_healthy, output) = site.run(&["status"])?;
@@ -92,8 +97,9 @@ impl Site<'_> {
                 site.run(&["recover", "--acknowledge"])?;
             }
             // The alarm for a queue that the run has overfilled stays for five minutes.
+            let expected = [expected, if site.has_full_queue { &["! lost messages"] } else { &[] }].concat();
             let mut problems = output.lines().filter(|line| line.starts_with("! "));
-            let is_expected = site.has_full_queue && problems.all(|line| line.starts_with("! lost messages"));
+            let is_expected = !expected.is_empty() && problems.all(|line| expected.iter().any(|it| line.contains(it)));
             let is_healthy = (is_healthy || is_expected) && tolerates_a_loss(&output);
             let advised = output.split("`hermod evict ").skip(1).filter_map(|rest| rest.split('`').next());
             for name in advised {

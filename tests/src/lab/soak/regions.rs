@@ -121,8 +121,11 @@ pub(super) fn promote(site: &mut Site<'_>) -> io::Result<()> {
         if site.step.is("old", "returns") {
             site.take_back(&old)?;
         }
-        // Until then the worker is absent, which raises an alarm after a slow promotion.
-        group.into_iter().try_for_each(|group| groups::collect_left(site, group))?;
+        if let Some(group) = group {
+            // The step keeps the worker offline, which raises an alarm after a slow promotion.
+            site.until_healthy_but(&["from the other members"])?;
+            groups::collect_left(site, group)?;
+        }
         site.until_healthy()?;
         site.require(Breach::Lost, Duration::from_secs(2), |site| {
             let page = ask(site, format!("GET /api/v1/retained?filter={marker}"), Value::Null)?;
