@@ -7,6 +7,7 @@
 mod chaos;
 mod counting;
 mod damaged_database;
+mod first_command;
 mod give_back;
 mod harness;
 mod in_sync;

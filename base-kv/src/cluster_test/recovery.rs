@@ -95,7 +95,7 @@ fn adding(range: RangeId, node: usize) -> impl Fn(&ReplicaView) -> Command {
     move |view| Command::AddLearner { range, config: view.config, node: NodeId(node as u64 + 1) }
 }
 
-async fn archive_of(cluster: &Cluster, node: usize, range: RangeId) -> Archive {
+pub(super) async fn archive_of(cluster: &Cluster, node: usize, range: RangeId) -> Archive {
     let archives = cluster.node(node).archives().await.unwrap();
     archives.into_iter().find(|archive| archive.range == range).expect("an archive")
 }
@@ -329,7 +329,7 @@ async fn a_promoted_learner_wins_against_a_majority_that_worked_all_the_time() {
 
 /// Undoes the recovery of the range on a node. A busy machine may elect another leader of the old Raft group in the
 /// meantime, so this can take several attempts.
-async fn give_back(cluster: &Cluster, node: usize, range: RangeId, earlier: RangeId) {
+pub(super) async fn give_back(cluster: &Cluster, node: usize, range: RangeId, earlier: RangeId) {
     let deadline = Instant::now() + SOON;
     while let Some(view) = cluster.node(node).replicas("inbox").pop().filter(|view| view.range == range) {
         assert!(Instant::now() < deadline, "node {node} still has its replica of {range}");

@@ -44,14 +44,19 @@ fn count(shared: &Shared, slot: Slot, from: u64) -> Result<OwnWrites, KvError> {
     let log = LogStore::open(slot, log, data, writer, Arc::default())?;
     let mut next = from.max(log.marks().1.map_or(0, |purged| purged.index + 1));
     let mut own = OwnWrites { writes: 0, exact: next == from };
+    let mut follows_membership = false;
     loop {
         let entries = log.entries(next, next + AT_ONCE)?;
         let Some(last) = entries.last() else { return Ok(own) };
         next = last.log_id.index + 1;
         for entry in &entries {
-            if let EntryPayload::Normal(proposal) = &entry.payload {
+            // A recovery writes its own note right after the new membership.
+            if let EntryPayload::Normal(proposal) = &entry.payload
+                && !(follows_membership && proposal.lacks_proposer())
+            {
                 own.writes += proposal.count();
             }
+            follows_membership = matches!(entry.payload, EntryPayload::Membership(_));
         }
     }
 }

@@ -293,10 +293,7 @@ impl Inner {
             others: answers.into_iter().skip(1).map(|answer| answer.member).collect(),
             known: order.known.clone(),
         };
-        let log_format = self.shared.log_format.writes();
-        let first = old.machine.after_recovery(is_lossless.then_some(order.range), later, log_format);
-        let first = first.map(|command| Proposal::without_proposer(&command, at));
-        self.switch(&mut slots, &client, &old, to, (copied, first), &report).await?;
+        self.switch(&mut slots, &client, &old, to, (copied, is_lossless), &report).await?;
         tracing::warn!(
             store, range = %report.before, %later, survivor = %report.survivor, last = report.last.1,
             lost_at_most = report.lost_at_most,
@@ -362,16 +359,19 @@ impl Inner {
     }
 
     /// Stops the surviving replica, and starts its copy instead, which is the only voter of the new Raft group.
-    /// That group applies `first` before any new command.
+    /// That group applies the coprocessor's note of the recovery before any new command.
     pub(super) async fn switch(
         &self,
         slots: &mut Slots,
         client: &Arc<Client>,
         old: &Arc<Replica>,
         to: ReplicaId,
-        (copied, first): (Option<LogId>, Option<Proposal>),
+        (copied, is_lossless): (Option<LogId>, bool),
         report: &RecoveryReport,
     ) -> Result<(), ExecuteError> {
+        let whole = is_lossless.then_some(report.before);
+        let note = old.machine.after_recovery(whole, report.after, self.shared.log_format.writes());
+        let first = note.map(|command| Proposal::without_proposer(&command, self.shared.clock.wall()));
         // Balancers have to see during the switch that this node has data of the range.
         let record = slots.records.iter().find(|record| record.counter == old.id.counter).cloned();
         let waits = record.clone().map(|record| (record.counter, (record, BEING_RECOVERED.to_owned())));

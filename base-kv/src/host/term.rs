@@ -287,7 +287,7 @@ impl Inner {
         };
         let report = report(&old, later);
         self.terms.lock().switching = Some(source.clone());
-        let switched = self.switch(&mut slots, &client, &old, to, (copied, None), &report).await;
+        let switched = self.switch(&mut slots, &client, &old, to, (copied, false), &report).await;
         self.terms.lock().switching = None;
         switched.map(|()| report)
     }

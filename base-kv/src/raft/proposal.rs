@@ -103,6 +103,11 @@ impl Proposal {
         Self(bytes.into())
     }
 
+    /// Returns whether the proposal was made by [`Self::without_proposer`], or by a node without a cluster.
+    pub(crate) fn lacks_proposer(&self) -> bool {
+        self.0.first() == Some(&FORMAT_ALONE)
+    }
+
     /// Merges proposals into one log entry. Replicas apply each of them as if it had an entry of its own.
     pub(crate) fn merged(proposals: &[Self], stamped: WallMs) -> Self {
         let size: usize = proposals.iter().map(|proposal| proposal.0.len() + 5).sum();
