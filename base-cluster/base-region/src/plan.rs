@@ -125,7 +125,8 @@ impl Record {
                 plan.keep_earlier().active.extend((self.plan.phase != Phase::Moving).then(|| from.clone()));
                 (plan.active, plan.phase) = (Some(to), Phase::Moving);
             }
-            (Change::Limit(secs), Some(_)) if self.limit() != Some(secs) => {
+            // The same limit is committed again, so that it outlasts a lift that only a cut-off node knows of.
+            (Change::Limit(secs), Some(_)) => {
                 plan.keep_earlier().limit_secs = self.longest_limit();
                 plan.limit = Some(Limit { secs, since: plan.version });
             }

@@ -144,6 +144,15 @@ mod tests {
     }
 
     #[test]
+    fn a_limit_that_is_set_again_outlasts_an_earlier_lift_at_a_cut_off_node() {
+        let roster = [(Member(1), "east".to_owned())].into();
+        let common = changed(&Record::default(), Change::Begin { active: "east".to_owned(), limit: Some(10), roster });
+        let lifted = Record { lifted: common.plan.version, ..common.clone() };
+        assert_eq!(merged(common.clone(), lifted.clone()).limit(), None);
+        assert_eq!(merged(changed(&common, Change::Limit(10)), lifted).limit(), Some(10));
+    }
+
+    #[test]
     fn forked_plans_converge_and_evictions_undo_no_command() {
         let roster = (1..=4).map(|node| (Member(node), "east".to_owned())).collect();
         let common = changed(&Record::default(), Change::Begin { active: "east".to_owned(), limit: None, roster });
