@@ -3,9 +3,9 @@
 use hermod_tests::lab::{ClientStates, Cluster, ClusterSetup, Drill, Net, RegionFate};
 use hermod_tests::wire::{Connect, Level};
 use hermod_tests::{Client, wait_until};
-use std::io;
 use std::path::Path;
 use std::time::Duration;
+use std::{fs, io};
 use tempfile::TempDir;
 
 /// Time limit for a test that hangs.
@@ -153,20 +153,67 @@ fn with_a_limit_for_the_lag_the_active_region_stops_before_the_standby_takes_ove
     Ok(())
 }
 
+const PROMOTE_WEST: &str = "POST /api/v1/regions/west/promotion";
+
+#[test]
+fn a_promotion_begins_again_without_a_silent_source_only_after_its_eviction() -> io::Result<()> {
+    let (net, scratch) = (Net::loopback(5), TempDir::new()?);
+    let mut cluster = with_limited_lag(&net, scratch.path())?;
+    [3, 4].into_iter().try_for_each(|node| launch(&mut cluster, node, "region=west"))?;
+    until_says(&cluster, 4, "status", true, "region west: standby, 3 nodes, 0.")?;
+    // The promotion waits for an hour, with all ranges copied.
+    until_says(&cluster, 0, "region max-lag 1h", true, "")?;
+    [0, 1].into_iter().try_for_each(|node| cluster.kill(node))?;
+    let is_waiting = |cluster: &Cluster<'_>, node| {
+        let (_, answer) = cluster.ask(node, PROMOTE_WEST, "")?;
+        Ok(answer.contains(r#""obstacles":["the old region may serve"#))
+    };
+    wait_until("the ranges are copied", LIMIT, || is_waiting(&cluster, 2))?;
+    let has_copied =
+        |node: &usize| fs::read_to_string(cluster.log(*node)).is_ok_and(|it| it.contains("rangeRecovered"));
+    let source = (2..5).find(has_copied).ok_or_else(|| io::Error::other("no node has copied a range"))?;
+    let other = if source == 2 { 3 } else { 2 };
+    cluster.kill(source)?;
+    wait_until("the promotion notices the failure", LIMIT, || Ok(!is_waiting(&cluster, other)?))?;
+    wait_until("the promotion waits for the eviction", LIMIT, || {
+        assert!(!is_waiting(&cluster, other)?, "the promotion has begun again");
+        Ok(cluster.ask(other, PROMOTE_WEST, "")?.1.contains("may have served clients already"))
+    })?;
+    until_says(&cluster, other, "region max-lag off", true, "")?;
+    until_says(&cluster, other, &format!("evict n{source}"), true, "")?;
+    until_says(&cluster, other, "region promote west --yes", true, "west is the active region now")
+}
+
+#[test]
+fn a_minority_of_the_old_region_cannot_promote_itself_during_the_promotion_of_the_standby() -> io::Result<()> {
+    let (net, scratch) = (Net::loopback(3), TempDir::new()?);
+    let mut cluster = with_limited_lag(&net, scratch.path())?;
+    begin_endless_promotion(&mut cluster)?;
+    cluster.kill(2)?;
+    until_says(&cluster, 0, "region max-lag off", true, "")?;
+    let (status, why) = cluster.ask(0, "POST /api/v1/regions/east/promotion", "")?;
+    assert!(status == 409 && why.contains("needs a majority of the nodes of east"), "{status}: {why}");
+    Ok(())
+}
+
+/// Lets the promotion of west wait for a lease of an hour. Of east, only the first node runs, and knows of it.
+fn begin_endless_promotion(cluster: &mut Cluster<'_>) -> io::Result<()> {
+    until_says(cluster, 0, "region max-lag 1h", true, "")?;
+    until_says(cluster, 2, "region", true, "for 3600 s")?;
+    cluster.stop(0)?;
+    cluster.kill(1)?;
+    wait_until("the promotion begins", LIMIT, || Ok(cluster.ask(2, PROMOTE_WEST, "")?.0 == 200))?;
+    cluster.resume(0)?;
+    until_says(cluster, 0, "status", false, "until its promotion is complete")
+}
+
 #[test]
 fn a_backup_without_quorum_has_the_sessions_that_a_stuck_promotion_has_frozen() -> io::Result<()> {
     let (net, scratch) = (Net::loopback(3), TempDir::new()?);
     let mut cluster = with_limited_lag(&net, scratch.path())?;
     let device = Connect::persistent(Level::V5, "device");
     wait_until("the node accepts a client", LIMIT, || Ok(Client::connect(cluster.mqtt(0), &device).is_ok()))?;
-    until_says(&cluster, 0, "region max-lag 1h", true, "")?;
-    until_says(&cluster, 2, "region", true, "for 3600 s")?;
-    cluster.stop(0)?;
-    cluster.kill(1)?;
-    let promote = "POST /api/v1/regions/west/promotion";
-    wait_until("the promotion begins", LIMIT, || Ok(cluster.ask(2, promote, "")?.0 == 200))?;
-    cluster.resume(0)?;
-    until_says(&cluster, 0, "status", false, "until its promotion is complete")?;
+    begin_endless_promotion(&mut cluster)?;
     let (status, why) = cluster.get(0, "/ready")?;
     assert!(status != 200 && why.contains("has frozen this replica"), "{status} {why}");
     let nodes = cluster.json(2, "/api/v1/cluster")?["nodes"].take();

@@ -28,6 +28,10 @@ pub enum CommandError {
     /// Nothing has changed.
     #[error("no majority of the region answers")]
     Minority,
+    /// This source of the promotion in progress does not answer. It may have completed the promotion and served clients,
+    /// so a new term could archive acknowledged writes. Nothing has changed.
+    #[error("a source of the promotion in progress does not answer")]
+    SilentSource(Member),
     /// No replica of some range can be copied, so the promotion would stop the old region and then wait. Nothing has
     /// changed.
     #[error("a promotion copies each range, and no disk with a replica has room for that; free disk space first")]
@@ -114,6 +118,11 @@ impl Agent {
     /// Calls the nodes of a region, and returns the copy that they have, with their answers.
     async fn survey(&self, site: &impl Site, region: &str) -> Result<(CompleteCopy, Reports), CommandError> {
         let mut members: BTreeSet<Member> = self.with_record(|record| record.plan.members_of(region).collect());
+        let sources: BTreeSet<Member> = self.with_record(|record| {
+            let promotion = record.promoting().filter(|it| it.region == region);
+            promotion.iter().flat_map(|it| &it.copy.sources).map(|source| source.node).collect()
+        });
+        members.extend(&sources);
         for (id, node) in site.landscape(ROUTES).into_iter().flat_map(|landscape| landscape.nodes) {
             match node.liveness {
                 Liveness::Removed(_) => members.remove(&Member(id.0)),
@@ -122,9 +131,12 @@ impl Agent {
             };
         }
         let reports = self.call(members.clone()).await;
+        if let Some(silent) = sources.intersection(&members).find(|source| !reports.contains_key(*source)) {
+            return Err(CommandError::SilentSource(*silent));
+        }
         let answers = members.iter().filter(|member| reports.contains_key(*member)).count();
-        // A lag limit has a stricter quorum, and the caller decides when a stuck promotion may begin again.
-        let needs_majority = self.with_record(|record| record.limit().is_none() && record.promoting().is_none());
+        // A lag limit has a stricter quorum.
+        let needs_majority = self.with_record(|record| record.limit().is_none());
         let copy = self.machine.borrow().pre_vote(region, &reports);
         if let Err(Refusal::Incomplete(missing)) = &copy {
             self.waiting.lock().missing.clone_from(missing);

@@ -4,8 +4,8 @@ use super::{check_replicas, find, unavailable, uses_setting};
 use crate::cluster::Status;
 use crate::operators::Nodes;
 use crate::services::standby;
-use base_kv_api::balance::{Liveness, RegionState};
-use base_region::{Member, Needs, Obstacle, Refusal, Source};
+use base_kv_api::balance::RegionState;
+use base_region::{CompleteCopy, Member, Needs, Obstacle, Refusal, Source};
 use base_types::NodeId;
 use management::AskError;
 use management::model::{Promotion, RangeSurvey, Regions};
@@ -14,7 +14,7 @@ use region_agent::CommandError;
 use std::time::Duration;
 
 /// Time for which a source must have been silent, lost or failing before the command promotes again, with other
-/// sources.
+/// sources. A silent one must be evicted too.
 const GIVE_UP_AFTER: Duration = Duration::from_secs(10);
 /// Time after a promotion in which ranges may still lack their leader, as gossip shows them.
 const SETTLES_WITHIN: Duration = Duration::from_secs(60);
@@ -89,24 +89,30 @@ impl Nodes {
         let (agent, site) = (&status.active_region.agent, self.site(status));
         let mut promotion = Promotion { last_change_millis: self.metadata.last_change(), ..Promotion::default() };
         if self.has_to_begin(status, name)? {
-            let copy = agent.pre_vote(&site, name).await.map_err(|error| not_begun(name, error))?;
-            if is_dry_run {
-                return Ok(Promotion { complete_before_millis: copy.complete_before, ..promotion });
-            }
-            // A new term with a source that fails already would only begin the wait again.
-            let (is_repeat, reports) =
-                (agent.with_record(|it| it.promoting().is_some_and(|it| it.region == name)), agent.waiting().reports);
-            let fails = |source: &Source| reports.get(&source.node).is_some_and(|report| report.trouble.is_some());
-            if !is_repeat || !copy.sources.iter().any(fails) {
-                agent.promote(&site, name).await.map_err(|error| not_begun(name, error))?;
-                standby::apply(&self.node, status);
+            let outcome = match agent.pre_vote(&site, name).await {
+                Ok(copy) if is_dry_run => {
+                    return Ok(Promotion { complete_before_millis: copy.complete_before, ..promotion });
+                }
+                Ok(copy) if is_futile(status, name, &copy) => Ok(()),
+                Ok(_) => agent.promote(&site, name).await.inspect(|()| standby::apply(&self.node, status)),
+                Err(error) => Err(error),
+            };
+            match outcome {
+                Err(CommandError::SilentSource(node)) => promotion.obstacles.push(format!(
+                    "node {} does not answer, and may have served clients already; start it, or evict it if it is gone \
+                     for good, which loses what it has acknowledged",
+                    status.name_of(NodeId(node.0))
+                )),
+                outcome => outcome.map_err(|error| not_begun(name, error))?,
             }
         }
         promotion.complete_before_millis = status.active_region.get().and_then(|it| it.complete_before_millis);
         // Changes that were pending have been committed since, but the lost ones are older.
         let last_kept = |last: u64| promotion.complete_before_millis.map_or(last, |before| before.min(last));
         promotion.last_change_millis = promotion.last_change_millis.map(last_kept);
-        promotion.obstacles = if is_dry_run { Vec::new() } else { obstacles(status, name) };
+        if !is_dry_run {
+            promotion.obstacles.extend(obstacles(status, name));
+        }
         Ok(promotion)
     }
 
@@ -120,11 +126,7 @@ impl Nodes {
             () if old != name && works => Err(still_works(&regions, old, name)),
             () if old != name && region.state == RegionState::Standby.name() => Ok(true),
             () if old != name => Err(no_standby(name)),
-            () if regions.is_promoting => {
-                let is_stuck = waiting.stuck_since.is_some_and(|since| since.elapsed() >= GIVE_UP_AFTER);
-                // A minority may be cut off from sources that serve already.
-                Ok(is_stuck && (region.running * 2 > region.nodes || !has_absent_source(status)))
-            }
+            () if regions.is_promoting => Ok(waiting.stuck_since.is_some_and(|since| since.elapsed() >= GIVE_UP_AFTER)),
             // The old region may have failed during a switch, and may still have the voters of some ranges.
             () if active.is_switching() && !works => Ok(true),
             () => {
@@ -158,13 +160,12 @@ impl Nodes {
     }
 }
 
-/// Returns whether the node of a source is down, and has not been evicted.
-fn has_absent_source(status: &Status) -> bool {
-    let nodes = status.controls.first().map(|control| control.landscape().nodes).unwrap_or_default();
-    let is_absent = |source: &Source| {
-        nodes.get(&NodeId(source.node.0)).is_none_or(|it| matches!(it.liveness, Liveness::Dead(_) | Liveness::Left(_)))
-    };
-    status.active_region.agent.with_record(|it| it.promoting().is_some_and(|it| it.copy.sources.iter().any(is_absent)))
+/// Returns whether a new term would only begin the wait again, because one of its sources fails already.
+fn is_futile(status: &Status, name: &str, copy: &CompleteCopy) -> bool {
+    let agent = &status.active_region.agent;
+    let reports = agent.waiting().reports;
+    let fails = |source: &Source| reports.get(&source.node).is_some_and(|report| report.trouble.is_some());
+    agent.with_record(|it| it.promoting().is_some_and(|it| it.region == name)) && copy.sources.iter().any(fails)
 }
 
 /// Returns what the promotion of a region waits for.
@@ -191,6 +192,7 @@ fn obstacles(status: &Status, name: &str) -> Vec<String> {
         }
     };
     let mut all: Vec<String> = record.obstacles(&reports).into_iter().map(describe).collect();
+    all.dedup();
     if all.is_empty() && status.active_region.is_frozen() {
         all.push("this node is archiving its old replicas".to_owned());
     }
