@@ -360,7 +360,7 @@ pub(super) static KINDS: &[Kind] = &[
         &[
             ("loss", &["killed", "cut", "cut-in-switch"]),
             ("old", &["returns", "gone"]),
-            ("during", &["nothing", "split", "handover"]),
+            ("during", &["nothing", "split", "handover", "partition"]),
             MAX_LAG,
             HOW,
         ],

@@ -8,8 +8,8 @@ use super::tenants::ask;
 use crate::lab::checker::Loss;
 use crate::lab::findings::Breach;
 use serde_json::{Value, json};
-use std::io;
-use std::time::Duration;
+use std::time::{Duration, Instant};
+use std::{fs, io};
 
 const NODES: usize = 3;
 /// Default time after which `RecoveryBalancer` acts.
@@ -203,8 +203,11 @@ fn take_over(site: &mut Site<'_>, old: &[usize]) -> io::Result<Loss> {
     }
     let before = site.load.now();
     let promote = ["region", "promote", site.region, "--yes"];
-    // A node that was promoted alone takes the promotion with it when it loses its disk.
-    if site.attempt(&promote)?.is_empty() || site.step.is("how", "cut-off-and-lost") {
+    if site.step.is("during", "partition") {
+        promote_without_source(site)?;
+        site.insist_unless(&promote, &[IS_ACTIVE])?;
+    } else if site.attempt(&promote)?.is_empty() || site.step.is("how", "cut-off-and-lost") {
+        // A node that was promoted alone takes the promotion with it when it loses its disk.
         site.insist_unless(&promote, &[IS_ACTIVE])?;
     }
     // The promotion also defers the wills of clients whose CONNECT it has completed.
@@ -213,6 +216,34 @@ fn take_over(site: &mut Site<'_>, old: &[usize]) -> io::Result<Loss> {
     site.load.isolate(old);
     let until = if is_cut && is_limited { site.load.now() } else { before };
     Ok(Loss::of_period(site.load.time_of(stated.unwrap_or(0))..until))
+}
+
+/// Begins the promotion, and cuts off the first node that copies a range. It may complete the promotion alone and serve
+/// clients, while the operator keeps repeating the request at another node.
+fn promote_without_source(site: &mut Site<'_>) -> io::Result<()> {
+    const CUT: Duration = Duration::from_secs(20);
+    let copies = |site: &Site<'_>, node: usize| {
+        fs::read_to_string(site.cluster.log(node)).map_or(0, |log| log.matches("rangeRecovered").count())
+    };
+    let before: Vec<_> = site.members.iter().map(|node| (*node, copies(site, *node))).collect();
+    ask(site, format!("POST /api/v1/regions/{}/promotion", site.region), Value::Null)?;
+    let start = Instant::now();
+    let source = loop {
+        match before.iter().find(|(node, count)| copies(site, *node) > *count) {
+            Some((node, _)) => break *node,
+            None if start.elapsed() > TIMEOUT => return Err(io::Error::other("no node copies a range")),
+            None => site.load.play(Duration::from_millis(2))?,
+        };
+    };
+    let others: Vec<_> = site.members.iter().copied().filter(|node| *node != source).collect();
+    site.cluster.net().cut(&[source], &others);
+    site.load.fault();
+    site.note(format!("  host {} copies a range, and is cut off", source + 1));
+    let command = site.cluster.command_as("promote", others[0], &["region", "promote", site.region, "--yes"])?;
+    site.pass(CUT)?;
+    others.iter().for_each(|other| site.cluster.net().mend(source, *other));
+    site.load.fault();
+    site.outcome(command).map(drop)
 }
 
 /// Stops and evicts the nodes of a standby region.
