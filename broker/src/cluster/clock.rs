@@ -29,7 +29,7 @@ const CLOSE: i64 = 2_000;
 const STEP: i64 = 50;
 
 /// Clock readings of a node, in milliseconds. The answers of several nodes arrive at different moments. To compare
-/// them, the asking node converts `epoch` and `wall` to the moment at which it was started itself.
+/// them, the asking node converts all but `age` to the moment at which it was started itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Reading {
     /// Time that the node uses for sessions, messages and wills, since 1970.
@@ -38,6 +38,8 @@ struct Reading {
     wall: i64,
     /// Time for which the node had run when it answered.
     age: i64,
+    /// Time that the node uses for bans, tokens and events, since 1970. Release 0.3.0 does not tell it.
+    date: Option<i64>,
 }
 
 /// Answers other nodes that ask for the time of this node.
@@ -59,27 +61,28 @@ pub(crate) async fn follow(
         let more = peers.len() > 1;
         let mut readings = ask(&clock, &mesh, peers).await;
         let running = clock.running();
-        readings.push(Reading { epoch: clock.epoch(), wall: clock.own_wall() - running, age: running });
-        let pause = if more && readings.len() < 3 { AGAIN } else { EVERY };
+        let (wall, date) = (clock.own_wall() - running, clock.date() - running);
+        let is_complete = !more || readings.len() > 1;
+        if is_complete {
+            clock.set_common_wall(common_wall(wall, date, running, &readings));
+        }
+        readings.push(Reading { epoch: clock.epoch(), wall, age: running, date: Some(date) });
+        let pause = if is_complete { EVERY } else { AGAIN };
         if let Some(epoch) = common_epoch(&readings)
             && (epoch - clock.epoch()).abs() >= STEP
         {
             clock.set_epoch(epoch);
         }
-        let common = median(readings.iter().map(|reading| reading.wall));
-        if readings.len() > 2 || !more {
-            clock.set_common_wall(more.then_some(common));
-        }
-        let ahead = clock.own_wall() - running - common;
-        let is_wrong = readings.len() > 2 && ahead.abs() > CLOSE;
+        let ahead = clock.own_wall() - clock.date();
+        let is_wrong = ahead.abs() > CLOSE;
         if is_wrong && !was_wrong {
             let (secs, way) = (ahead.abs() / 1000, if ahead > 0 { "ahead of" } else { "behind" });
             warn!(
                 ahead_secs = ahead / 1000,
-                "the clock of this machine is {secs} s {way} those of most nodes, so this node uses their time; check NTP"
+                "the clock of this machine is {secs} s {way} the time of the cluster, which this node uses instead; check NTP on all nodes"
             );
         } else if was_wrong && !is_wrong {
-            info!("the clock of this machine agrees with those of most nodes again");
+            info!("the clock of this machine agrees with the time of the cluster again");
         }
         was_wrong = is_wrong;
         tokio::select! {
@@ -103,7 +106,8 @@ async fn ask(clock: &Arc<RunningClock>, mesh: &Arc<dyn Mesh>, peers: Vec<NodeId>
             let since = i64::midpoint(asked, clock.running());
             let time = i64::try_from(answer.try_get_u64().ok()?).ok()?;
             let (wall, age) = (answer.try_get_i64().ok()?, answer.try_get_i64().ok()?);
-            Some(Reading { epoch: time - since, wall: wall - since, age })
+            let date = answer.try_get_i64().ok().map(|date| date - since);
+            Some(Reading { epoch: time - since, wall: wall - since, age, date })
         });
     }
     let mut readings = Vec::new();
@@ -129,14 +133,27 @@ fn common_epoch(readings: &[Reading]) -> Option<i64> {
     }
 }
 
+/// Returns the date for a node with this `wall` clock, `date` and `age`, or `None` if it should follow its own clock.
+///
+/// Fewer than three clocks that disagree can't outvote each other. The date of the node that has run for longest then
+/// stays in force, so that the failure of one node doesn't bring back the wrong clock of another.
+fn common_wall(wall: i64, date: i64, age: i64, others: &[Reading]) -> Option<i64> {
+    match others {
+        [] => Some(date).filter(|date| (date - wall).abs() > CLOSE),
+        [other] if (other.wall - wall).abs() > CLOSE => Some(other.date.filter(|_| other.age > age).unwrap_or(date)),
+        all => Some(median(all.iter().map(|reading| reading.wall).chain([wall]))),
+    }
+}
+
 struct ClockService(Arc<RunningClock>);
 
 impl Handler for ClockService {
     fn handle(&self, _: NodeRun, _: Bytes, reply: Reply) {
-        let mut answer = BytesMut::with_capacity(24);
+        let mut answer = BytesMut::with_capacity(32);
         answer.put_u64(self.0.wall().0);
         answer.put_i64(self.0.own_wall());
         answer.put_i64(self.0.running());
+        answer.put_i64(self.0.date());
         reply.send(answer.freeze());
     }
 }
@@ -211,8 +228,26 @@ mod tests {
     }
 
     #[test]
+    fn an_outvoted_clock_stays_outvoted_while_other_nodes_are_down() {
+        let other = |wall, date, age| [Reading { epoch: 0, wall, age, date }];
+        for age in [1, 9] {
+            assert_eq!(common_wall(HOUR, 0, 5, &other(0, Some(0), age)), Some(0), "this node's clock is wrong");
+            assert_eq!(common_wall(0, 0, 5, &other(HOUR, Some(0), age)), Some(0), "the other node's clock is wrong");
+            assert_eq!(common_wall(0, 0, 5, &other(HOUR, None, age)), Some(0), "the other node runs release 0.3.0");
+        }
+        assert_eq!(common_wall(HOUR, HOUR, 1, &other(0, Some(0), 9)), Some(0), "this node has restarted");
+        assert_eq!(common_wall(HOUR, 0, 5, &[]), Some(0));
+    }
+
+    #[test]
+    fn corrected_clocks_count_again() {
+        assert_eq!(common_wall(0, HOUR, 5, &[Reading { epoch: 0, wall: 30, age: 9, date: Some(HOUR) }]), Some(0));
+        assert_eq!(common_wall(30, 0, 5, &[]), None);
+    }
+
+    #[test]
     fn of_two_nodes_that_disagree_the_one_that_has_run_for_longer_is_right() {
-        let reading = |epoch, age| Reading { epoch, wall: 0, age };
+        let reading = |epoch, age| Reading { epoch, wall: 0, age, date: None };
         assert_eq!(common_epoch(&[reading(5, 1)]), None);
         assert_eq!(common_epoch(&[reading(0, 9), reading(HOUR, 1)]), Some(0));
         assert_eq!(common_epoch(&[reading(0, 1), reading(HOUR, 9)]), Some(HOUR));

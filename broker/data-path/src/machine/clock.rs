@@ -60,8 +60,7 @@ impl Clock for Calendar {
     }
 
     fn wall(&self) -> WallMs {
-        let common = self.0.common_wall.load(Ordering::Relaxed);
-        let millis = if common == UNKNOWN { self.0.own_wall() } else { common + self.0.running() };
+        let millis = self.0.date();
         let next = |last: i64| (!(millis..=millis + STEP).contains(&last)).then_some(millis);
         let held = self.0.last_date.try_update(Ordering::Relaxed, Ordering::Relaxed, next).err();
         WallMs(u64::try_from(held.unwrap_or(millis)).unwrap_or(0))
@@ -121,6 +120,12 @@ impl RunningClock {
     /// `None`, the wall clock of this machine counts.
     pub fn set_common_wall(&self, wall: Option<i64>) {
         self.common_wall.store(wall.unwrap_or(UNKNOWN), Ordering::Relaxed);
+    }
+
+    /// Returns the wall clock of the cluster, or else that of this machine, in milliseconds since 1970.
+    pub fn date(&self) -> i64 {
+        let common = self.common_wall.load(Ordering::Relaxed);
+        if common == UNKNOWN { self.own_wall() } else { common + self.running() }
     }
 
     /// Returns the wall clock of this machine, in milliseconds since 1970.
