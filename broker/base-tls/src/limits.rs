@@ -37,7 +37,7 @@ impl Limits {
         let Some((client, sent)) = chain.split_first() else { return false };
         // A device whose own certificate is trusted needs no CA.
         let is_trusted = || self.0.iter().any(|it| *it.der == *client.as_raw());
-        sent.iter().all(|it| may_sign(it, now))
+        sent.iter().enumerate().all(|(below, it)| may_sign(it, now) && may_vouch(it, &chain[..=below], now))
             && (self.is_authority(anchor, now) || is_trusted())
             && self.allow_through(anchor, chain, now)
     }

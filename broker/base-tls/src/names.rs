@@ -1,11 +1,22 @@
 //! Compares the names in certificates. webpki compares subjects byte by byte, and fails every name constraint except
 //! those on DNS names and IP addresses.
 
-use x509_parser::prelude::{GeneralName, GeneralSubtree, RelativeDistinguishedName, X509Certificate, X509Name};
+use x509_parser::prelude::{
+    AttributeTypeAndValue, GeneralName, GeneralSubtree, RelativeDistinguishedName, X509Certificate, X509Name,
+};
 
-/// Returns a form of a name that doesn't depend on its case or string types, which can change when a CA is reissued.
+/// Returns a form of a name that doesn't depend on its case, its spacing or its string types (RFC 5280 §7.1).
 pub(crate) fn canonical(name: &X509Name<'_>) -> String {
-    name.to_string().to_lowercase()
+    name.iter().map(canonical_part).collect::<Vec<_>>().join(", ")
+}
+
+fn canonical_part(part: &RelativeDistinguishedName<'_>) -> String {
+    let attribute = |attribute: &AttributeTypeAndValue<'_>| {
+        let text = X509Name::new(vec![RelativeDistinguishedName::new(vec![attribute.clone()])], &[]).to_string();
+        let (kind, value) = text.split_once('=').unwrap_or(("", &text));
+        format!("{kind}={}", value.split_whitespace().collect::<Vec<_>>().join(" ")).to_lowercase()
+    };
+    part.iter().map(attribute).collect::<Vec<_>>().join(" + ")
 }
 
 /// Returns whether a certificate names itself as its issuer, as a root does, or the new key of a CA.
@@ -68,8 +79,7 @@ fn is_within(name: &GeneralName<'_>, base: &GeneralName<'_>) -> Option<bool> {
                 && name.iter().zip(network).zip(mask).all(|((own, network), mask)| (own ^ network) & mask == 0)
         }
         (GeneralName::DirectoryName(name), GeneralName::DirectoryName(base)) => {
-            let text = |part: &RelativeDistinguishedName<'_>| canonical(&X509Name::new(vec![part.clone()], &[]));
-            name.iter().take(base.iter().count()).map(text).eq(base.iter().map(text))
+            name.iter().take(base.iter().count()).map(canonical_part).eq(base.iter().map(canonical_part))
         }
         _ => return None,
     })

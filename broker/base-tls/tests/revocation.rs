@@ -99,7 +99,7 @@ fn the_limits_of_all_trusted_cas_in_its_chain_apply_to_a_client() {
 #[test]
 fn the_constraints_of_a_root_on_email_addresses_and_subjects_apply_through_a_renewed_key() {
     let mut other = DistinguishedName::new();
-    other.push(DnType::CommonName, "excluded");
+    other.push(DnType::CommonName, "head office");
     let constraints = NameConstraints {
         permitted_subtrees: vec![GeneralSubtree::Rfc822Name("a.example".to_owned())],
         excluded_subtrees: vec![GeneralSubtree::DirectoryName(other)],
@@ -112,8 +112,26 @@ fn the_constraints_of_a_root_on_email_addresses_and_subjects_apply_through_a_ren
         let device = Party::with(name, 4, Kind::Client, Some(&renewed), |it, _| it.subject_alt_names = names);
         accepts(&verifier(&[&root, &factory, &renewed], &[]), &device, &[])
     };
-    let devices = [("device", "d@a.example"), ("device", "d@b.example"), ("Excluded", "d@a.example")];
-    assert_eq!(devices.map(accepted), [true, false, false]);
+    assert_eq!([("device", "d@a.example"), ("device", "d@b.example")].map(accepted), [true, false]);
+    for name in ["Head Office", "head  office", " head office "] {
+        assert!(!accepted((name, "d@a.example")), "{name:?}");
+    }
+}
+
+#[test]
+fn the_constraints_of_a_ca_that_the_client_sends_apply_to_the_email_address_in_its_subject() {
+    let root = Party::new("root", 1, Kind::Authority, None);
+    let permitted_subtrees = vec![GeneralSubtree::Rfc822Name("a.example".to_owned())];
+    let constraints = NameConstraints { permitted_subtrees, excluded_subtrees: Vec::new() };
+    let factory =
+        Party::with("factory", 2, Kind::Authority, Some(&root), |it, _| it.name_constraints = Some(constraints));
+    let accepted = |email: &str| {
+        let kind = DnType::CustomDnType(vec![1, 2, 840, 113_549, 1, 9, 1]);
+        let device =
+            Party::with("device", 3, Kind::Client, Some(&factory), |it, _| it.distinguished_name.push(kind, email));
+        accepts(&verifier(&[&root], &[]), &device, std::slice::from_ref(&factory.der))
+    };
+    assert_eq!(["d@a.example", "d@b.example"].map(accepted), [true, false]);
 }
 
 #[test]
