@@ -118,6 +118,12 @@ impl Reader<'_> {
         let topics = self.topics(rule, actions.contains(&Action::Connect));
         if !allow {
             [&users, &clients, &topics].into_iter().flatten().for_each(|text| self.check_denied(text));
+            if let Some(topic) = topics.iter().find(|it| it.contains(['+', '#']))
+                && is_exact
+                && !actions.contains(&Action::Subscribe)
+            {
+                self.problem(format!("topic {topic:?} denies nothing: no message has exactly a topic with a wildcard"));
+            }
         }
         Some(Rule { allow, actions, users, clients, anonymous, topics, is_exact, line: rule.line })
     }
@@ -335,6 +341,15 @@ mod tests {
     fn a_deny_rule_with_the_prefix_of_emqx_is_refused() {
         let error = Rules::parse("rules: [{deny: publish, topics: eq door/open}]").unwrap_err().to_string();
         assert!(error.contains("`exact: true`"), "{error}");
+    }
+
+    #[test]
+    fn an_exact_deny_rule_that_matches_no_message_is_refused() {
+        let parse =
+            |action, topic| Rules::parse(&format!("rules: [{{deny: {action}, topics: '{topic}', exact: true}}]"));
+        assert!(parse("publish", "cmd/#").unwrap_err().to_string().contains("denies nothing"));
+        assert!(parse("retain", "cmd/+").is_err());
+        assert!(parse("publish", "cmd/x").is_ok() && parse("all", "cmd/#").is_ok());
     }
 
     #[test]
