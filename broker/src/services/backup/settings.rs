@@ -241,6 +241,14 @@ fn read(kind: SettingKind, text: &str, value: &Value) -> Result<Key, AskError> {
     Ok(key)
 }
 
+/// Returns the warning for a ban of a backup that the cluster has with an earlier end.
+fn shorter_ban(ban: &str) -> String {
+    let banned = serde_json::from_str::<Value>(ban).map(|mut ban| ban["value"].take()).unwrap_or_default();
+    format!(
+        "the cluster keeps its ban of {banned}, which ends before the one in the backup; extend it with `hermod ban add`"
+    )
+}
+
 impl Backups {
     /// Returns why a row of a backup is left out, if the operator has to know.
     fn conflict(&self, key: &Key, value: &str) -> Option<String> {
@@ -299,7 +307,11 @@ impl Backups {
             let edited = editor.edit("restore a backup", |draft| {
                 let (mut keys, mut warnings) = (Vec::new(), Vec::new());
                 for (key, value, until) in some {
-                    if draft.get(key).is_some_and(|row| !row.has_expired(now)) {
+                    if let Some(row) = draft.get(key).filter(|row| !row.has_expired(now)) {
+                        let ends_earlier = row.until.is_some_and(|end| until.is_none_or(|until| end < until));
+                        if key.table == Table::Bans && ends_earlier {
+                            warnings.push(shorter_ban(value));
+                        }
                         continue;
                     }
                     if key.table == Table::Users
