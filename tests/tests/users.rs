@@ -626,6 +626,31 @@ fn users_are_listed_in_pages() -> io::Result<()> {
 }
 
 #[test]
+fn a_rule_that_names_a_shared_subscription_gets_a_warning() -> io::Result<()> {
+    let node = node_with_users()?;
+    for command in [&["user", "add", "--generate"][..], &["user", "rules"]] {
+        let text = run(&node, command, &["ann", "--subscribe", "$share/g/jobs/#", "--subscribe", "jobs/#"])?;
+        assert_eq!(text.matches("allows no subscription").count(), 1, "{text}");
+    }
+    Ok(())
+}
+
+#[test]
+fn a_restore_warns_of_a_ban_that_the_cluster_has_with_an_earlier_end() -> io::Result<()> {
+    let (old, new, scratch) = (node_with_users()?, node_with_users()?, TempDir::new()?);
+    let file = scratch.path().join("backup").display().to_string();
+    for name in ["ann", "bob"] {
+        run(&old, &["ban", "add"], &["user", name])?;
+    }
+    run(&old, &["backup", "create"], &[&file])?;
+    run(&new, &["ban", "add", "--for", "1h"], &["user", "ann"])?;
+    run(&new, &["ban", "add"], &["user", "bob"])?;
+    let text = run(&new, &["restore"], &[&file])?;
+    assert!(text.contains("keeps its ban of \"ann\", which ends before") && !text.contains("bob"), "{text}");
+    Ok(())
+}
+
+#[test]
 fn a_refused_import_says_what_it_has_changed() -> io::Result<()> {
     let (node, scratch) = (node_with_users()?, TempDir::new()?);
     let (is_done, text) = node.run(&["user", "import", &users_file(&node, &scratch, 1001, &[&"a".repeat(1025)])?])?;

@@ -141,6 +141,16 @@ impl OwnRules {
         let is_set = !self.publish.is_empty() || !self.subscribe.is_empty();
         is_set.then(|| json!({ "pub": self.publish, "sub": self.subscribe }))
     }
+
+    /// Warns of filters that name a shared subscription. The cluster accepts them, as release 0.3.0 did.
+    fn warn_of_share_prefix(&self) {
+        for filter in self.subscribe.iter().filter(|it| it.starts_with("$share/") || it.starts_with("$oshare/")) {
+            output::warn(format_args!(
+                "{filter:?} allows no subscription; leave out the prefix and the share name, and the rule applies to \
+                 shared subscriptions too"
+            ));
+        }
+    }
 }
 
 /// Runs `hermod user`.
@@ -162,6 +172,7 @@ pub fn run_user(args: &UserArgs) -> Result<(), CliError> {
             Some(file) => add_to_file(file, new),
             None => {
                 add(&node()?, new, rules.acl())?;
+                rules.warn_of_share_prefix();
                 if !args.access.has_tenant() {
                     warn_of_tenant_prefix(&new.user.name);
                 }
@@ -175,7 +186,7 @@ pub fn run_user(args: &UserArgs) -> Result<(), CliError> {
         UserCommand::Rules { name, rules, reset } => {
             let acl = if *reset { Some(json!([])) } else { rules.acl() };
             match acl {
-                Some(acl) => change_rules(&node()?, name, &acl),
+                Some(acl) => change_rules(&node()?, name, &acl).inspect(|()| rules.warn_of_share_prefix()),
                 None => args.access.print(user(&node()?, name)?, |user: UserView| describe(&user)),
             }
         }
