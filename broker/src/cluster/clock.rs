@@ -38,8 +38,8 @@ struct Reading {
     wall: i64,
     /// Time for which the node had run when it answered.
     age: i64,
-    /// Time that the node uses for bans, tokens and events, since 1970. Release 0.3.0 does not tell it.
-    date: Option<i64>,
+    /// Wall clock of most nodes, since 1970, if the node knows it. Release 0.3.0 does not tell it.
+    common: Option<i64>,
 }
 
 /// Answers other nodes that ask for the time of this node.
@@ -61,36 +61,46 @@ pub(crate) async fn follow(
         let more = peers.len() > 1;
         let mut readings = ask(&clock, &mesh, peers).await;
         let running = clock.running();
-        let (wall, date) = (clock.own_wall() - running, clock.date() - running);
+        let own = Reading {
+            epoch: clock.epoch(),
+            wall: clock.own_wall() - running,
+            age: running,
+            common: clock.common_wall(),
+        };
         let is_complete = !more || readings.len() > 1;
         if is_complete {
-            clock.set_common_wall(common_wall(wall, date, running, &readings));
+            let common = common_wall(&own, was_wrong, &readings);
+            clock.set_common_wall(common);
+            was_wrong = log_difference(common.map_or(0, |common| own.wall - common), was_wrong);
         }
-        readings.push(Reading { epoch: clock.epoch(), wall, age: running, date: Some(date) });
+        readings.push(own);
         let pause = if is_complete { EVERY } else { AGAIN };
         if let Some(epoch) = common_epoch(&readings)
             && (epoch - clock.epoch()).abs() >= STEP
         {
             clock.set_epoch(epoch);
         }
-        let ahead = clock.own_wall() - clock.date();
-        let is_wrong = ahead.abs() > CLOSE;
-        if is_wrong && !was_wrong {
-            let (secs, way) = (ahead.abs() / 1000, if ahead > 0 { "ahead of" } else { "behind" });
-            warn!(
-                ahead_secs = ahead / 1000,
-                "the clock of this machine is {secs} s {way} the time of the cluster, which this node uses instead; check NTP on all nodes"
-            );
-        } else if was_wrong && !is_wrong {
-            info!("the clock of this machine agrees with the time of the cluster again");
-        }
-        was_wrong = is_wrong;
         tokio::select! {
             () = stop.cancelled() => return,
             () = tokio::time::sleep(pause) => {}
             changed = members.changed() => if changed.is_err() { return },
         }
     }
+}
+
+/// Logs when this machine's clock becomes wrong or right, and returns whether it is wrong.
+fn log_difference(ahead: i64, was_wrong: bool) -> bool {
+    let is_wrong = ahead.abs() > CLOSE;
+    if is_wrong && !was_wrong {
+        let (secs, way) = (ahead.abs() / 1000, if ahead > 0 { "ahead of" } else { "behind" });
+        warn!(
+            ahead_secs = ahead / 1000,
+            "the clock of this machine is {secs} s {way} those of most nodes, so this node uses their time; check NTP"
+        );
+    } else if was_wrong && !is_wrong {
+        info!("the clock of this machine agrees with those of most nodes again");
+    }
+    is_wrong
 }
 
 /// Asks other nodes for their time.
@@ -106,8 +116,8 @@ async fn ask(clock: &Arc<RunningClock>, mesh: &Arc<dyn Mesh>, peers: Vec<NodeId>
             let since = i64::midpoint(asked, clock.running());
             let time = i64::try_from(answer.try_get_u64().ok()?).ok()?;
             let (wall, age) = (answer.try_get_i64().ok()?, answer.try_get_i64().ok()?);
-            let date = answer.try_get_i64().ok().map(|date| date - since);
-            Some(Reading { epoch: time - since, wall: wall - since, age, date })
+            let common = answer.try_get_i64().ok().map(|common| common - since);
+            Some(Reading { epoch: time - since, wall: wall - since, age, common })
         });
     }
     let mut readings = Vec::new();
@@ -133,15 +143,18 @@ fn common_epoch(readings: &[Reading]) -> Option<i64> {
     }
 }
 
-/// Returns the date for a node with this `wall` clock, `date` and `age`, or `None` if it should follow its own clock.
+/// Returns the wall clock of most nodes, or `None` if it is unknown.
 ///
-/// Fewer than three clocks that disagree can't outvote each other. The date of the node that has run for longest then
-/// stays in force, so that the failure of one node doesn't bring back the wrong clock of another.
-fn common_wall(wall: i64, date: i64, age: i64, others: &[Reading]) -> Option<i64> {
+/// Only three clocks can outvote one. With fewer, an earlier result stays in force, so that the failure of one node
+/// doesn't bring back the wrong clock of another. `was_wrong` tells whether the own clock differed from that result.
+fn common_wall(own: &Reading, was_wrong: bool, others: &[Reading]) -> Option<i64> {
+    let agrees = |wall: i64| (wall - own.wall).abs() <= CLOSE;
+    let middle = || median(others.iter().chain([own]).map(|reading| reading.wall));
     match others {
-        [] => Some(date).filter(|date| (date - wall).abs() > CLOSE),
-        [other] if (other.wall - wall).abs() > CLOSE => Some(other.date.filter(|_| other.age > age).unwrap_or(date)),
-        all => Some(median(all.iter().map(|reading| reading.wall).chain([wall]))),
+        // A clock that was right may have been corrected since, for example after a suspension.
+        [] => own.common.filter(|common| was_wrong && !agrees(*common)),
+        [other] => own.common.or(other.common).map(|common| if agrees(other.wall) { middle() } else { common }),
+        _ => Some(middle()),
     }
 }
 
@@ -153,7 +166,9 @@ impl Handler for ClockService {
         answer.put_u64(self.0.wall().0);
         answer.put_i64(self.0.own_wall());
         answer.put_i64(self.0.running());
-        answer.put_i64(self.0.date());
+        if let Some(common) = self.0.common_wall() {
+            answer.put_i64(common + self.0.running());
+        }
         reply.send(answer.freeze());
     }
 }
@@ -227,27 +242,31 @@ mod tests {
         }
     }
 
-    #[test]
-    fn an_outvoted_clock_stays_outvoted_while_other_nodes_are_down() {
-        let other = |wall, date, age| [Reading { epoch: 0, wall, age, date }];
-        for age in [1, 9] {
-            assert_eq!(common_wall(HOUR, 0, 5, &other(0, Some(0), age)), Some(0), "this node's clock is wrong");
-            assert_eq!(common_wall(0, 0, 5, &other(HOUR, Some(0), age)), Some(0), "the other node's clock is wrong");
-            assert_eq!(common_wall(0, 0, 5, &other(HOUR, None, age)), Some(0), "the other node runs release 0.3.0");
-        }
-        assert_eq!(common_wall(HOUR, HOUR, 1, &other(0, Some(0), 9)), Some(0), "this node has restarted");
-        assert_eq!(common_wall(HOUR, 0, 5, &[]), Some(0));
+    fn dated(wall: i64, common: Option<i64>) -> Reading {
+        Reading { epoch: 0, wall, age: 0, common }
     }
 
     #[test]
-    fn corrected_clocks_count_again() {
-        assert_eq!(common_wall(0, HOUR, 5, &[Reading { epoch: 0, wall: 30, age: 9, date: Some(HOUR) }]), Some(0));
-        assert_eq!(common_wall(30, 0, 5, &[]), None);
+    fn an_outvoted_clock_stays_outvoted_while_other_nodes_are_down() {
+        let (right, wrong, restarted) = (dated(0, Some(0)), dated(HOUR, Some(0)), dated(HOUR, None));
+        assert_eq!(common_wall(&wrong, true, &[right]), Some(0));
+        assert_eq!(common_wall(&wrong, true, &[]), Some(0));
+        assert_eq!(common_wall(&restarted, false, &[right]), Some(0));
+        assert_eq!(common_wall(&right, false, &[restarted]), Some(0));
+        assert_eq!(common_wall(&dated(0, None), false, &[wrong]), Some(0));
+    }
+
+    #[test]
+    fn a_single_clock_outvotes_no_other_and_corrected_clocks_count_again() {
+        assert_eq!(common_wall(&dated(0, None), false, &[dated(HOUR, None)]), None);
+        assert_eq!(common_wall(&dated(0, Some(HOUR)), true, &[dated(30, Some(HOUR))]), Some(0));
+        assert_eq!(common_wall(&dated(30, Some(0)), true, &[]), None);
+        assert_eq!(common_wall(&dated(HOUR, Some(0)), false, &[]), None);
     }
 
     #[test]
     fn of_two_nodes_that_disagree_the_one_that_has_run_for_longer_is_right() {
-        let reading = |epoch, age| Reading { epoch, wall: 0, age, date: None };
+        let reading = |epoch, age| Reading { epoch, wall: 0, age, common: None };
         assert_eq!(common_epoch(&[reading(5, 1)]), None);
         assert_eq!(common_epoch(&[reading(0, 9), reading(HOUR, 1)]), Some(0));
         assert_eq!(common_epoch(&[reading(0, 1), reading(HOUR, 9)]), Some(HOUR));

@@ -60,7 +60,7 @@ impl Clock for Calendar {
     }
 
     fn wall(&self) -> WallMs {
-        let millis = self.0.date();
+        let millis = self.0.common_wall().map_or_else(|| self.0.own_wall(), |common| common + self.0.running());
         let next = |last: i64| (!(millis..=millis + STEP).contains(&last)).then_some(millis);
         let held = self.0.last_date.try_update(Ordering::Relaxed, Ordering::Relaxed, next).err();
         WallMs(u64::try_from(held.unwrap_or(millis)).unwrap_or(0))
@@ -122,10 +122,9 @@ impl RunningClock {
         self.common_wall.store(wall.unwrap_or(UNKNOWN), Ordering::Relaxed);
     }
 
-    /// Returns the wall clock of the cluster, or else that of this machine, in milliseconds since 1970.
-    pub fn date(&self) -> i64 {
-        let common = self.common_wall.load(Ordering::Relaxed);
-        if common == UNKNOWN { self.own_wall() } else { common + self.running() }
+    /// Returns the value of [`Self::set_common_wall`].
+    pub fn common_wall(&self) -> Option<i64> {
+        Some(self.common_wall.load(Ordering::Relaxed)).filter(|wall| *wall != UNKNOWN)
     }
 
     /// Returns the wall clock of this machine, in milliseconds since 1970.
