@@ -4,7 +4,7 @@ use crate::agent::{Agent, Site};
 use crate::{LAYOUT, ROUTES};
 use base_kv_api::KvError;
 use base_kv_api::balance::Liveness;
-use base_region::{Change, CompleteCopy, Event, Member, Obstacle, Refusal, Reports};
+use base_region::{Change, CompleteCopy, Event, Member, Obstacle, Record, Refusal, Reports};
 use std::collections::BTreeSet;
 use tokio::time::Instant;
 
@@ -96,7 +96,7 @@ impl Agent {
         Ok(peers.is_empty() || self.call(peers).await.len() > 1)
     }
 
-    /// Returns the copy with which a promotion of the region would continue, and changes nothing.
+    /// Returns the copy with which a promotion of the region would continue, and begins none.
     ///
     /// # Errors
     /// Fails if the promotion would be refused.
@@ -118,11 +118,11 @@ impl Agent {
     /// Calls the nodes of a region, and returns the copy that they have, with their answers.
     async fn survey(&self, site: &impl Site, region: &str) -> Result<(CompleteCopy, Reports), CommandError> {
         let mut members: BTreeSet<Member> = self.with_record(|record| record.plan.members_of(region).collect());
-        let sources: BTreeSet<Member> = self.with_record(|record| {
+        let sources = |record: &Record| -> BTreeSet<Member> {
             let promotion = record.promoting().filter(|it| it.region == region);
             promotion.iter().flat_map(|it| &it.copy.sources).map(|source| source.node).collect()
-        });
-        members.extend(&sources);
+        };
+        members.extend(self.with_record(sources));
         for (id, node) in site.landscape(ROUTES).into_iter().flat_map(|landscape| landscape.nodes) {
             match node.liveness {
                 Liveness::Removed(_) => members.remove(&Member(id.0)),
@@ -131,7 +131,11 @@ impl Agent {
             };
         }
         let reports = self.call(members.clone()).await;
-        if let Some(silent) = sources.intersection(&members).find(|source| !reports.contains_key(*source)) {
+        // Another node may have begun a promotion, or lifted the lag limit.
+        for report in reports.values() {
+            self.apply(Event::Told(&report.record)).await?;
+        }
+        if let Some(silent) = self.with_record(sources).intersection(&members).find(|it| !reports.contains_key(*it)) {
             return Err(CommandError::SilentSource(*silent));
         }
         let answers = members.iter().filter(|member| reports.contains_key(*member)).count();

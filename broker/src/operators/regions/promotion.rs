@@ -93,7 +93,8 @@ impl Nodes {
                 Ok(copy) if is_dry_run => {
                     return Ok(Promotion { complete_before_millis: copy.complete_before, ..promotion });
                 }
-                Ok(copy) if is_futile(status, name, &copy) => Ok(()),
+                // The answers may show that another node has begun the promotion.
+                Ok(copy) if !self.has_to_begin(status, name)? || is_futile(status, name, &copy) => Ok(()),
                 Ok(_) => agent.promote(&site, name).await.inspect(|()| standby::apply(&self.node, status)),
                 Err(error) => Err(error),
             };
