@@ -122,7 +122,10 @@ impl Reader<'_> {
                 && is_exact
                 && !actions.contains(&Action::Subscribe)
             {
-                self.problem(format!("topic {topic:?} denies nothing: no message has exactly a topic with a wildcard"));
+                self.problem(format!(
+                    "topic {topic:?} denies nothing, because no message has a topic with a wildcard; remove it, or \
+                     deny it without an exact match"
+                ));
             }
         }
         Some(Rule { allow, actions, users, clients, anonymous, topics, is_exact, line: rule.line })

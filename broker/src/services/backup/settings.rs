@@ -245,7 +245,8 @@ fn read(kind: SettingKind, text: &str, value: &Value) -> Result<Key, AskError> {
 fn shorter_ban(ban: &str) -> String {
     let banned = serde_json::from_str::<Value>(ban).map(|mut ban| ban["value"].take()).unwrap_or_default();
     format!(
-        "the cluster keeps its ban of {banned}, which ends before the one in the backup; extend it with `hermod ban add`"
+        "the cluster keeps its ban of {banned}, which ends before the one in the backup; extend it with \
+         `hermod ban add`"
     )
 }
 
