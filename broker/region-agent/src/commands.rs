@@ -28,8 +28,8 @@ pub enum CommandError {
     /// Nothing has changed.
     #[error("no majority of the region answers")]
     Minority,
-    /// This source of the promotion in progress does not answer. It may have completed the promotion and served clients,
-    /// so a new term could archive acknowledged writes. Nothing has changed.
+    /// This source of the promotion in progress does not answer. It may have completed the promotion and served
+    /// clients, so a new term could archive acknowledged writes. Nothing has changed.
     #[error("a source of the promotion in progress does not answer")]
     SilentSource(Member),
     /// No replica of some range can be copied, so the promotion would stop the old region and then wait. Nothing has

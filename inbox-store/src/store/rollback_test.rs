@@ -196,7 +196,7 @@ async fn a_lossless_recovery_hides_no_lossy_one_since_the_last_connection() {
     }
 }
 
-/// Recovers the range with a loss, of which the node that sends the commands knows nothing yet, as if it had no replica.
+/// Recovers the range with a loss. The node that sends the commands does not notice, as if it had no replica.
 async fn recover_unnoticed(range: &Restricted) -> u64 {
     let before = RangeId { id: 0, lineage: 1, epoch: 1 };
     let after = before.recovered(WallMs(1_800_000_000_000), 0, 1);

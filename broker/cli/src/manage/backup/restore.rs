@@ -141,8 +141,8 @@ impl RestoreArgs {
             }
         } else {
             output::note(
-                "Users, tokens, bans, rules and settings are as they were at the time of the backup, unless the cluster \
-                 had them already. Repeat any later removals and bans.",
+                "Users, tokens, bans, rules and settings are as they were at the time of the backup, unless the \
+                 cluster had them already. Repeat any later removals and bans.",
             );
         }
         if !left_out.is_empty() && (self.tenant.is_none() || sent == Totals::default()) {
