@@ -1,8 +1,8 @@
 //! The promotion of a region.
 //!
 //! 1. **Pre-vote.** A node checks for a complete copy and, with a lag limit, for a quorum. A refusal changes nothing.
-//! 2. **Fence.** It stores a new term, with one source replica for each range. Every node that learns the term freezes
-//!    its replicas, and grants no more leases.
+//! 2. **Fence.** It announces a new term, with one source replica for each range. Every node that learns the term
+//!    freezes its replicas, and grants no more leases.
 //! 3. **Promote.** The node of each source continues that range. No other node may, so a range has one history per
 //!    term.
 //! 4. **Wait**, with a lag limit, until a quorum has had the term for longer than any lease lasts.
@@ -106,7 +106,7 @@ impl Record {
         let was_settled = plan.phase != Phase::Moving && self.promoting().is_none();
         plan.keep_earlier().active.extend(old.filter(|_| was_settled));
         plan.phase = Phase::Finishing;
-        let term = Term { number: self.term.number + 1, id: by.0 };
+        let term = self.term.next(by, promotion.at);
         Self { lineage: self.lineage, term, plan, lifted: self.lifted, promotion: Some(promotion) }
     }
 

@@ -1,5 +1,6 @@
 //! The region record, which every node stores and sends to the others.
 
+use crate::plan::Member;
 use crate::plan::Plan;
 use crate::promotion::Promotion;
 use crate::rule::Rule;
@@ -12,13 +13,22 @@ use std::fmt;
 pub struct Term {
     /// Number of promotions.
     pub number: u64,
-    /// ID of the node that began the promotion. It decides between two promotions with the same number.
+    /// Time at which the promotion began, followed by some bits of its node's ID. Of two promotions with the same
+    /// number, the later one wins, because the operator may have given up on the earlier one.
     pub id: u64,
+}
+
+impl Term {
+    /// Returns the term after this one, for a promotion that a node begins at a time in milliseconds since 1970.
+    pub(crate) fn next(self, by: Member, at: u64) -> Self {
+        const NODE_BITS: u32 = 20;
+        Self { number: self.number + 1, id: at << NODE_BITS | by.0 & ((1 << NODE_BITS) - 1) }
+    }
 }
 
 impl fmt::Display for Term {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}.{:04x}", self.number, self.id >> 48)
+        write!(f, "{}.{:04x}", self.number, self.id & 0xffff)
     }
 }
 
@@ -125,7 +135,7 @@ impl Record {
 mod tests {
     use super::*;
     use crate::machine::{Census, Reports};
-    use crate::plan::{Change, Member};
+    use crate::plan::Change;
 
     fn changed(record: &Record, change: Change) -> Record {
         Record { plan: record.changed(change).unwrap(), ..record.clone() }
@@ -150,6 +160,13 @@ mod tests {
         let lifted = Record { lifted: common.plan.version, ..common.clone() };
         assert_eq!(merged(common.clone(), lifted.clone()).limit(), None);
         assert_eq!(merged(changed(&common, Change::Limit(10)), lifted).limit(), Some(10));
+    }
+
+    #[test]
+    fn of_two_promotions_that_follow_the_same_term_the_later_one_wins() {
+        let (term, at) = (Term::default(), 1_800_000_000_000);
+        assert!(term.next(Member(u64::MAX), at) < term.next(Member(1), at + 1));
+        assert_ne!(term.next(Member(1), at), term.next(Member(2), at));
     }
 
     #[test]
