@@ -65,6 +65,8 @@ pub struct Agent {
     /// Has only states that are on disk.
     pub(crate) machine: watch::Sender<Machine>,
     turn: Semaphore,
+    /// Keeps two commands at this node from beginning different promotions in the same term.
+    pub(crate) promoting: Semaphore,
     /// The latest effects, with the record that they refer to.
     pub(crate) due: watch::Sender<(Record, Vec<Effect>)>,
     /// Starts the next round early.
@@ -93,6 +95,7 @@ impl Agent {
             start: Instant::now(),
             machine: watch::Sender::new(machine),
             turn: Semaphore::new(1),
+            promoting: Semaphore::new(1),
             due: watch::Sender::default(),
             hurry: Notify::new(),
             calls: (calls, Mutex::new(Some(waiting_calls))),

@@ -4,7 +4,7 @@ use crate::agent::{Agent, Site};
 use crate::{LAYOUT, ROUTES};
 use base_kv_api::KvError;
 use base_kv_api::balance::Liveness;
-use base_region::{Change, CompleteCopy, Event, Member, Obstacle, Record, Refusal, Reports};
+use base_region::{Change, CompleteCopy, Event, Member, Obstacle, Record, Refusal, Report, Reports};
 use std::collections::BTreeSet;
 use tokio::time::Instant;
 
@@ -32,6 +32,9 @@ pub enum CommandError {
     /// clients, so a new term could archive acknowledged writes. Nothing has changed.
     #[error("a source of the promotion in progress does not answer")]
     SilentSource(Member),
+    /// No other node has confirmed the new term. The promotion may have begun nevertheless.
+    #[error("no other node has confirmed the promotion")]
+    Unconfirmed,
     /// No replica of some range can be copied, so the promotion would stop the old region and then wait. Nothing has
     /// changed.
     #[error("a promotion copies each range, and no disk with a replica has room for that; free disk space first")]
@@ -106,11 +109,23 @@ impl Agent {
 
     /// Begins the promotion of a region in a new term. The nodes of the region then complete it by themselves.
     ///
+    /// The other nodes store the term first. If only this node had it and then failed, its return would begin the
+    /// promotion at any later time, from outdated replicas.
+    ///
     /// # Errors
-    /// Fails if the promotion is refused, or this node can't store the record. Nothing has changed then.
+    /// Fails if the promotion is refused, if no other node confirms it, or if this node can't store the record.
     pub async fn promote(&self, site: &impl Site, region: &str) -> Result<(), CommandError> {
+        let _promoting = self.promoting.acquire().await;
         let (_, reports) = self.survey(site, region).await?;
-        self.apply(Event::Promote { region, at: self.parts.clock.wall().0, reports: &reports }).await?;
+        let event = Event::Promote { region, at: self.parts.clock.wall().0, reports: &reports };
+        let record = self.machine.borrow().step(self.now(), event)?.0.record().clone();
+        let others = reports.iter().filter(|(node, it)| **node != self.me() && it.record.lineage == record.lineage);
+        let others: BTreeSet<Member> = others.map(|(node, _)| *node).collect();
+        let has_term = |report: &Report| report.record.lineage == record.lineage && report.record.term >= record.term;
+        if !others.is_empty() && !self.offer(&record, others).await.values().any(has_term) {
+            return Err(CommandError::Unconfirmed);
+        }
+        self.apply(Event::Told(&record)).await?;
         *self.waiting.lock() = Waiting::default();
         Ok(())
     }

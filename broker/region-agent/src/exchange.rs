@@ -72,9 +72,17 @@ impl Agent {
     }
 
     /// Sends the record to these nodes, and returns the reports that arrive in time, with this node's own.
-    pub(crate) async fn call(&self, mut nodes: BTreeSet<Member>) -> Reports {
+    pub(crate) async fn call(&self, nodes: BTreeSet<Member>) -> Reports {
+        self.send(self.with_record(encode), nodes).await
+    }
+
+    /// Like [`Self::call`], with a record that this node has not stored.
+    pub(crate) async fn offer(&self, record: &Record, nodes: BTreeSet<Member>) -> Reports {
+        self.send(encode(record), nodes).await
+    }
+
+    async fn send(&self, body: Bytes, mut nodes: BTreeSet<Member>) -> Reports {
         nodes.remove(&self.me());
-        let body = self.with_record(encode);
         let call = async |node: Member| {
             let answer =
                 self.parts.mesh.call(NodeId(node.0), Lane::Data, Service::REGIONS, body.clone(), ANSWER_TIMEOUT);

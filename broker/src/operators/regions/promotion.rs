@@ -104,6 +104,7 @@ impl Nodes {
                      for good, which loses what it has acknowledged",
                     status.name_of(NodeId(node.0))
                 )),
+                Err(error @ CommandError::Unconfirmed) => promotion.obstacles.push(error.to_string()),
                 outcome => outcome.map_err(|error| not_begun(name, error))?,
             }
         }
