@@ -152,7 +152,7 @@ fn common_wall(own: &Reading, was_wrong: bool, others: &[Reading]) -> Option<i64
     let middle = || median(others.iter().chain([own]).map(|reading| reading.wall));
     match others {
         // A clock that was right may have been corrected since, for example after a suspension.
-        [] => own.common.filter(|common| was_wrong && !agrees(*common)),
+        [] => own.common.map(|common| if was_wrong && !agrees(common) { common } else { own.wall }),
         [other] => own.common.or(other.common).map(|common| if agrees(other.wall) { middle() } else { common }),
         _ => Some(middle()),
     }
@@ -251,6 +251,7 @@ mod tests {
         let (right, wrong, restarted) = (dated(0, Some(0)), dated(HOUR, Some(0)), dated(HOUR, None));
         assert_eq!(common_wall(&wrong, true, &[right]), Some(0));
         assert_eq!(common_wall(&wrong, true, &[]), Some(0));
+        assert_eq!(common_wall(&right, false, &[]), Some(0), "the others will ask for it after their restart");
         assert_eq!(common_wall(&restarted, false, &[right]), Some(0));
         assert_eq!(common_wall(&right, false, &[restarted]), Some(0));
         assert_eq!(common_wall(&dated(0, None), false, &[wrong]), Some(0));
@@ -260,8 +261,8 @@ mod tests {
     fn a_single_clock_outvotes_no_other_and_corrected_clocks_count_again() {
         assert_eq!(common_wall(&dated(0, None), false, &[dated(HOUR, None)]), None);
         assert_eq!(common_wall(&dated(0, Some(HOUR)), true, &[dated(30, Some(HOUR))]), Some(0));
-        assert_eq!(common_wall(&dated(30, Some(0)), true, &[]), None);
-        assert_eq!(common_wall(&dated(HOUR, Some(0)), false, &[]), None);
+        assert_eq!(common_wall(&dated(30, Some(0)), true, &[]), Some(30));
+        assert_eq!(common_wall(&dated(HOUR, Some(0)), false, &[]), Some(HOUR));
     }
 
     #[test]
