@@ -21,4 +21,4 @@ pub use pem::PemError;
 pub use replace::replace;
 pub use text::{FileError, TextError, decode, read};
 pub use watch::{KeepsChanging, Watch};
-pub use x509::{AlternativeName, PublicKey, Validity, alternative_names, common_name, subject, validity};
+pub use x509::{AlternativeName, PublicKey, Validity, alternative_names, asn1_text, common_name, subject, validity};

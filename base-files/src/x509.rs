@@ -2,7 +2,7 @@
 
 mod subject;
 
-pub use subject::{common_name, subject};
+pub use subject::{common_name, subject, text as asn1_text};
 
 use x509_parser::oid_registry::{
     OID_EC_P256, OID_KEY_TYPE_EC_PUBLIC_KEY, OID_NIST_EC_P384, OID_PKCS1_RSAENCRYPTION, OID_SIG_ED25519,

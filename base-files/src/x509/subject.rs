@@ -83,7 +83,8 @@ fn attribute(attribute: &AttributeTypeAndValue<'_>) -> Option<String> {
 }
 
 /// Decodes a string of ASN.1. Like OpenSSL, takes a `T61String` for Latin-1.
-fn text(value: &Any<'_>) -> Option<String> {
+#[must_use]
+pub fn text(value: &Any<'_>) -> Option<String> {
     let width = match value.tag() {
         Tag::Utf8String => return String::from_utf8(value.data.to_vec()).ok(),
         Tag::NumericString | Tag::PrintableString | Tag::Ia5String | Tag::VisibleString | Tag::T61String => 1,

@@ -88,6 +88,7 @@ fn may_vouch(authority: &X509Certificate<'_>, chain: &[X509Certificate<'_>], now
     // The new key of a CA counts for neither limit (RFC 5280 §6.1).
     let between = || chain.iter().skip(1).filter(|it| !is_self_issued(it));
     check_validity(authority, now).is_ok()
+        && !authority.extensions().iter().any(|it| it.critical && it.parsed_extension().unsupported())
         && purposes.is_none_or(|it| it.value.client_auth || it.value.any)
         && longest.is_none_or(|longest| between().count() <= longest as usize)
         && chain.iter().take(1).chain(between()).all(|it| meets_constraints(it, authority))

@@ -12,11 +12,15 @@ pub(crate) fn canonical(name: &X509Name<'_>) -> String {
 
 fn canonical_part(part: &RelativeDistinguishedName<'_>) -> String {
     let attribute = |attribute: &AttributeTypeAndValue<'_>| {
-        let text = X509Name::new(vec![RelativeDistinguishedName::new(vec![attribute.clone()])], &[]).to_string();
-        let (kind, value) = text.split_once('=').unwrap_or(("", &text));
-        format!("{kind}={}", value.split_whitespace().collect::<Vec<_>>().join(" ")).to_lowercase()
+        let (kind, value) = (attribute.attr_type(), attribute.attr_value());
+        match base_files::asn1_text(value) {
+            Some(text) => format!("{kind}={:?}", text.split_whitespace().collect::<Vec<_>>().join(" ").to_lowercase()),
+            None => format!("{kind}={:?}", value.data),
+        }
     };
-    part.iter().map(attribute).collect::<Vec<_>>().join(" + ")
+    let mut attributes: Vec<String> = part.iter().map(attribute).collect();
+    attributes.sort_unstable();
+    attributes.join(" + ")
 }
 
 /// Returns whether a certificate names itself as its issuer, as a root does, or the new key of a CA.
@@ -70,7 +74,7 @@ fn is_within(name: &GeneralName<'_>, base: &GeneralName<'_>) -> Option<bool> {
                 .map_or_else(|| is_host(host, base), |(own, base)| own == mailbox && is_host(host, base))
         }
         (GeneralName::URI(name), GeneralName::URI(base)) => {
-            let authority = name.split_once("://")?.1.split(['/', '?', '#']).next()?;
+            let authority = name.split_once(':')?.1.strip_prefix("//")?.split(['/', '?', '#']).next()?;
             is_host(authority.rsplit('@').next()?.split(':').next()?, base)
         }
         (GeneralName::IPAddress(name), GeneralName::IPAddress(base)) => {
@@ -95,6 +99,24 @@ fn is_host(host: &str, base: &str) -> bool {
 mod tests {
     use super::*;
     use GeneralName::{DNSName, IPAddress, RFC822Name, URI};
+    use x509_parser::asn1_rs::{Any, Tag};
+    use x509_parser::oid_registry::OID_X509_ORGANIZATION_NAME;
+
+    /// Returns the canonical form of a name with one part, which has organizations with these string types.
+    fn organizations(values: &[(Tag, &[u8])]) -> String {
+        let attribute =
+            |&(tag, bytes)| AttributeTypeAndValue::new(OID_X509_ORGANIZATION_NAME, Any::from_tag_and_data(tag, bytes));
+        canonical_part(&RelativeDistinguishedName::new(values.iter().map(attribute).collect()))
+    }
+
+    #[test]
+    fn names_are_compared_by_their_text() {
+        let latin = organizations(&[(Tag::T61String, b"M\xfcller")]);
+        assert_eq!(latin, organizations(&[(Tag::Utf8String, "MÜLLER".as_bytes())]));
+        assert_ne!(latin, organizations(&[(Tag::T61String, b"B\xf6hm")]));
+        let (a, b) = ((Tag::Utf8String, &b"a"[..]), (Tag::Utf8String, &b"b"[..]));
+        assert_eq!(organizations(&[a, b]), organizations(&[b, a]));
+    }
 
     #[test]
     fn each_type_of_name_is_compared_with_its_subtree() {
@@ -113,6 +135,7 @@ mod tests {
             (URI("spiffe://a.example:1/dev"), URI("a.example"), Some(true)),
             (URI("spiffe://a.example@b.example/a.example"), URI("a.example"), Some(false)),
             (URI("urn:dev:7"), URI("a.example"), None),
+            (URI("urn:dev:7?to=s://a.example/"), URI("a.example"), None),
             (IPAddress(&[10, 1, 2, 3]), IPAddress(&[10, 0, 0, 0, 255, 0, 0, 0]), Some(true)),
             (IPAddress(&[11, 1, 2, 3]), IPAddress(&[10, 0, 0, 0, 255, 0, 0, 0]), Some(false)),
             (IPAddress(&[10; 16]), IPAddress(&[10, 0, 0, 0, 255, 0, 0, 0]), Some(false)),

@@ -135,6 +135,18 @@ fn the_constraints_of_a_ca_that_the_client_sends_apply_to_the_email_address_in_i
 }
 
 #[test]
+fn a_trusted_ca_with_an_unknown_extension_is_used_only_if_that_is_not_critical() {
+    let accepted = |is_critical| {
+        let mut extension = CustomExtension::from_oid_content(&[1, 3, 6, 1, 4, 1, 32_473, 1], vec![5, 0]);
+        extension.set_criticality(is_critical);
+        let root = Party::with("root", 1, Kind::Authority, None, |it, _| it.custom_extensions = vec![extension]);
+        let other = Party::new("other", 2, Kind::Authority, None);
+        accepts(&verifier(&[&root, &other], &[]), &Party::new("device", 3, Kind::Client, Some(&root)), &[])
+    };
+    assert_eq!([false, true].map(accepted), [true, false]);
+}
+
+#[test]
 fn a_trusted_ca_with_constraints_on_email_addresses_can_sign_clients_directly() {
     let permitted_subtrees = vec![GeneralSubtree::Rfc822Name("a.example".to_owned())];
     let constraints = NameConstraints { permitted_subtrees, excluded_subtrees: Vec::new() };
