@@ -50,7 +50,8 @@ pub(super) fn lost_ranges(landscape: &Landscape, promoted: &[RangeId]) -> Vec<Lo
     });
     let is_unseen = landscape.nodes.values().all(|node| !node.replicas.iter().any(|replica| has_log(&replica)));
     let mut lost: Vec<_> = lost.collect();
-    for &range in promoted.iter().filter(|_| is_unseen) {
+    // The diagnosis misses the parts of a store of which it sees none.
+    for &range in promoted.iter().filter(|range| is_unseen || part.is_none() && range.id != 0) {
         if lost.iter().all(|lost| lost.range.id != range.id) {
             lost.push(LostRange { range, missing: Vec::new(), remains: remains(landscape, range) });
         }
@@ -114,6 +115,14 @@ mod tests {
         };
         assert_eq!(with_fault("the range is being recovered"), Remains::MaybeOn(ME.node));
         assert_eq!(with_fault("the log is damaged"), Remains::Nothing);
+    }
+
+    #[test]
+    fn a_promoted_part_is_lost_although_only_the_single_range_is_visible() {
+        let replica = ReplicaId::default();
+        let single = ReplicaView { voters: BTreeMap::from([(replica, ME.node)]), ..stopped(0) };
+        let lost = lost_ranges(&Landscape::alone(ME, "inbox", vec![single]), &[stopped(8).range]);
+        assert_eq!(Vec::from_iter(lost.iter().map(|it| (it.range.id, it.remains))), [(8, Remains::Nothing)]);
     }
 
     #[test]

@@ -12,7 +12,6 @@ use base_kv_api::balance::{Landscape, Liveness};
 use base_kv_api::recovery::{Answer, Archive, Member, Recovery, RecoveryReport, Standing, Survey};
 use base_kv_api::{KvError, RangeId};
 use base_kv_balance::{doubt, known};
-use base_region::Record;
 use base_types::{NodeId, WallMs};
 use futures_util::future::join_all;
 use hermod_data_path::sessions::SESSIONS;
@@ -307,11 +306,15 @@ impl Nodes {
     }
 
     fn lost_ranges(&self, store: &str) -> Vec<LostRange> {
-        let promoted = |record: &Record| match &record.promotion {
-            Some(promotion) if promotion.is_complete => Host::promoted_ranges(store, promotion, record.term),
-            _ => Vec::new(),
-        };
-        let promoted = self.status.as_ref().map(|status| status.active_region.agent.with_record(promoted));
+        let promoted = self.status.as_ref().and_then(|status| {
+            let agent = &status.active_region.agent;
+            let (promotion, term) = agent.with_record(|record| Some((record.promotion.clone()?, record.term)))?;
+            // A promotion in progress has frozen replicas of the other ranges.
+            let missing = agent.waiting().missing;
+            let mut ranges = Host::promoted_ranges(store, &promotion, term);
+            ranges.retain(|range| promotion.is_complete || missing.contains(&(store, range.id)));
+            Some(ranges)
+        });
         lost_ranges(&self.landscape(store), &promoted.unwrap_or_default())
     }
 
