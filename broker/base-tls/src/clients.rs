@@ -116,6 +116,14 @@ impl TrustedClients {
                 self.removed.push(der);
             }
         }
+        // A client need not send the trusted CAs between its certificate and a removed one.
+        let trusted: Vec<_> = self.authorities.iter().filter_map(|der| parse(der)).collect();
+        while let Some(below) = trusted
+            .iter()
+            .find(|it| self.withdrawn.contains(it.issuer().as_raw()) && !self.withdrawn.contains(it.subject().as_raw()))
+        {
+            self.withdrawn.insert(below.subject().as_raw().to_vec());
+        }
     }
 
     /// Iterates over the CAs that the listener trusts or has trusted.

@@ -10,8 +10,11 @@ use x509_parser::public_key::PublicKey;
 const RSA_BITS: RangeInclusive<usize> = 2048..=8192;
 /// First byte of the only encoding of EC keys that ring supports.
 const UNCOMPRESSED: u8 = 4;
-/// The [`family`] of the SHA-3 signatures for all types of keys.
-const NIST: [u64; 4] = [2, 16, 840, 1];
+/// Length of the longest RSA exponents that ring always supports, in bytes.
+const RSA_EXPONENT_BYTES: usize = 4;
+/// Each [`family`] of signatures that only one type of key can make: RSA, ECDSA, DSA, Ed25519 and Ed448.
+const OF_ONE_TYPE: [[u64; 4]; 5] =
+    [[1, 2, 840, 113_549], [1, 2, 840, 10_045], [1, 2, 840, 10_040], [1, 3, 101, 112], [1, 3, 101, 113]];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Signature {
@@ -34,11 +37,14 @@ impl Signature {
         let is_unsupported = *error == X509Error::SignatureUnsupportedAlgorithm
             || algorithm.algorithm == OID_PKCS1_RSASSAPSS
             || match key.parsed() {
-                Ok(PublicKey::RSA(key)) => !RSA_BITS.contains(&key.key_size()),
+                Ok(PublicKey::RSA(key)) => {
+                    !RSA_BITS.contains(&key.key_size()) || key.exponent.len() > RSA_EXPONENT_BYTES
+                }
                 Ok(PublicKey::EC(point)) => point.data().first() != Some(&UNCOMPRESSED),
                 _ => false,
             };
-        let fits_key = [family(&key.algorithm), NIST.to_vec()].contains(&family(algorithm));
+        let used = family(algorithm);
+        let fits_key = used == family(&key.algorithm) || OF_ONE_TYPE.iter().all(|family| used != family);
         if is_unsupported && fits_key { Self::Unverifiable } else { Self::Invalid }
     }
 }

@@ -160,6 +160,23 @@ fn a_trusted_ca_with_constraints_on_email_addresses_can_sign_clients_directly() 
 }
 
 #[test]
+fn the_limits_of_a_root_apply_although_it_has_signed_with_an_unknown_algorithm() {
+    const ECDSA_WITH_SHA_256: [u8; 8] = [0x2a, 0x86, 0x48, 0xce, 0x3d, 4, 3, 2];
+    const SM2_WITH_SM3: [u8; 8] = [0x2a, 0x81, 0x1c, 0xcf, 0x55, 1, 0x83, 0x75];
+    let accepted = |purpose| {
+        let root = Party::with("root", 1, Kind::Authority, None, |it, _| it.extended_key_usages = vec![purpose]);
+        let mut factory = Party::new("factory", 2, Kind::Authority, Some(&root));
+        let mut der = factory.der.to_vec();
+        while let Some(at) = der.windows(8).position(|part| part == ECDSA_WITH_SHA_256) {
+            der[at..at + 8].copy_from_slice(&SM2_WITH_SM3);
+        }
+        factory.der = der.into();
+        accepts(&verifier(&[&root, &factory], &[]), &Party::new("device", 3, Kind::Client, Some(&factory)), &[])
+    };
+    assert_eq!([ExtendedKeyUsagePurpose::ClientAuth, ExtendedKeyUsagePurpose::ServerAuth].map(accepted), [true, false]);
+}
+
+#[test]
 fn a_root_that_is_only_for_servers_is_reported_and_named_as_the_cause() {
     let for_servers = |it: &mut CertificateParams| it.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
     let root = Party::with("root", 1, Kind::Authority, None, |it, _| for_servers(it));
@@ -273,6 +290,18 @@ fn removing_a_ca_withdraws_its_clients_even_after_further_reloads() {
         assert_eq!(next.has_withdrawn(&device.der, &[], UnixTime::now()), is_withdrawn);
         current = next;
     }
+}
+
+#[test]
+fn replacing_a_root_with_a_narrower_one_withdraws_the_clients_of_the_trusted_cas_below_it() {
+    let [root, factory, device] = root_factory_and_device();
+    let narrower = Party::with("root", 4, Kind::Authority, None, |params, key| {
+        *key = KeyPair::from_pem(&root.signer.key().serialize_pem()).unwrap();
+        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
+    });
+    let mut next = verifier(&[&narrower, &factory], &[]);
+    next.replace(&verifier(&[&root, &factory], &[]));
+    assert!(next.has_withdrawn(&device.der, &[], UnixTime::now()));
 }
 
 #[test]
