@@ -517,7 +517,9 @@ async fn an_empty_username_counts_as_none_and_an_empty_password_is_never_right()
     for (anonymous, wanted) in [(Anonymous::Never, Err(Refusal::AnonymousNotAllowed)), (Anonymous::Always, Ok(None))] {
         files.config.anonymous = anonymous;
         let access = files.open();
-        assert_eq!(login(&access, &connect(Some("locked"), "", THERE)).await, Err(Refusal::BadCredentials));
+        for empty in ["", "\0"] {
+            assert_eq!(login(&access, &connect(Some("locked"), empty, THERE)).await, Err(Refusal::BadCredentials));
+        }
         for guess in GUESSES {
             assert_eq!(login(&access, &connect(Some(""), guess, THERE)).await, Err(Refusal::BadCredentials));
         }

@@ -58,7 +58,8 @@ impl Passwords {
                 return if accounts.has(name) { Checked::Wrong } else { Checked::UnknownUser };
             };
             let is_right = match self.is_right(hash, password).await {
-                Ok(is_right) => is_right && !password.is_empty(),
+                // PBKDF2 and bcrypt can't tell zero bytes from the empty password.
+                Ok(is_right) => is_right && password.iter().any(|byte| *byte != 0),
                 Err(refusal) => return Checked::Refused(refusal),
             };
             // The accounts may have changed while this login waited for its password check.
