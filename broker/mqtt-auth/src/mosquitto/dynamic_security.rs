@@ -129,6 +129,8 @@ struct Acl {
     priority: i64,
     #[serde(default)]
     allow: bool,
+    #[serde(flatten)]
+    other: OtherKeys,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
@@ -225,7 +227,21 @@ impl File {
         let of_clients = self.clients.iter().map(|it| check("client", &it.username, &it.other, &it.roles, &[]));
         let of_groups = self.groups.iter().map(|it| check("group", &it.groupname, &it.other, &it.roles, &it.clients));
         let of_roles = self.roles.iter().map(|it| check("role", &it.rolename, &it.other, &[], &[]));
-        of_clients.chain(of_groups).chain(of_roles).flatten().take(20).collect()
+        let of_acls = self.roles.iter().flat_map(|role| {
+            role.acls.iter().map(move |acl| check("ACL of the role", &role.rolename, &acl.other, &[], &[]))
+        });
+        let unknown = of_clients.chain(of_groups).chain(of_roles).chain(of_acls).flatten();
+        unknown.chain(self.repeated()).take(20).collect()
+    }
+
+    /// Describes the entries whose name an earlier one has too.
+    fn repeated(&self) -> impl Iterator<Item = String> {
+        let clients = self.clients.iter().map(|it| ("client", &it.username));
+        let groups = self.groups.iter().map(|it| ("group", &it.groupname));
+        let roles = self.roles.iter().map(|it| ("role", &it.rolename));
+        let mut seen = HashSet::new();
+        let repeated = clients.chain(groups).chain(roles).filter(move |entry| !seen.insert(*entry));
+        repeated.map(|(kind, name)| format!("the {kind} {name:?} has a second entry"))
     }
 }
 
@@ -273,7 +289,8 @@ impl DynamicSecurity {
             let mut roles = find(client.roles);
             roles.extend(groups.flatten().cloned());
             let user = User { hash, client: client.client, is_disabled: client.disabled, roles };
-            users.entry(client.username).or_insert(user);
+            // Any of several entries can disable the user.
+            users.entry(client.username).or_insert(user).is_disabled |= client.disabled;
         }
         let anonymous = file.anonymous_group.and_then(|group| of_group.remove(&group)).unwrap_or_default();
         Ok(Self(Arc::new(Content { default: file.default, users, anonymous, has_ignored_parts: !ignored.is_empty() })))
@@ -281,8 +298,8 @@ impl DynamicSecurity {
 
     pub(crate) fn warning(&self) -> Option<&'static str> {
         self.0.has_ignored_parts.then_some(
-            "the Dynamic Security file has an unknown key, or names a role or client that it doesn't define, so a \
-             restriction may have no effect; the node's log names the entry",
+            "the Dynamic Security file has an unknown key or a repeated name, or names a role or client that it \
+             doesn't define, so a restriction may have no effect; the node's log names the entry",
         )
     }
 
@@ -508,6 +525,12 @@ mod tests {
     }
 
     #[test]
+    fn a_second_entry_can_disable_a_user() {
+        let file = DynamicSecurity::parse(r#"{"clients": [{"username": "a"}, {"username": "a", "disabled": true}]}"#);
+        assert!(file.unwrap().0.users["a"].is_disabled);
+    }
+
+    #[test]
     fn a_key_or_name_without_effect_is_reported() {
         let ignored = |json: &str| serde_json::from_str::<File>(json).unwrap().ignored().concat();
         for (json, expected) in [
@@ -515,6 +538,11 @@ mod tests {
             (r#"{"clients": [{"username": "a", "roles": [{"rolename": "r"}]}]}"#, r#"unknown role "r""#),
             (r#"{"groups": [{"groupname": "g", "clients": [{"username": "a"}]}]}"#, r#"unknown client "a""#),
             (r#"{"roles": [{"rolename": "r", "acl": []}]}"#, r#"unknown key "acl""#),
+            (
+                r#"{"roles": [{"rolename": "r", "acls": [{"acltype": "subscribeLiteral", "topic": "a", "prio": 1}]}]}"#,
+                r#"unknown key "prio""#,
+            ),
+            (r#"{"roles": [{"rolename": "r"}, {"rolename": "r"}]}"#, r#"role "r" has a second entry"#),
         ] {
             assert!(ignored(json).ends_with(expected), "{json}: {}", ignored(json));
             assert!(DynamicSecurity::parse(json).unwrap().warning().is_some());
