@@ -41,7 +41,11 @@ pub(super) fn lost_ranges(landscape: &Landscape, promoted: &[RangeId]) -> Vec<Lo
     let lost = diagnosis.problems.into_iter().filter_map(|problem| {
         let (range, missing) = match problem.kind {
             ProblemKind::NoMajority { missing, .. } => (problem.range?, missing),
-            ProblemKind::NotFound { id } => (part?.sibling(id), Vec::new()),
+            // The name of a range must not change when the operator recreates one of its siblings.
+            ProblemKind::NotFound { id } => {
+                let named = promoted.iter().copied().find(|range| range.id == id);
+                (named.or_else(|| Some(part?.sibling(id)))?, Vec::new())
+            }
             _ => return None,
         };
         let member = |(replica, node, _)| Member { replica, node, votes: true, answer: Answer::Unreachable };
@@ -123,6 +127,14 @@ mod tests {
         let single = ReplicaView { voters: BTreeMap::from([(replica, ME.node)]), ..stopped(0) };
         let lost = lost_ranges(&Landscape::alone(ME, "inbox", vec![single]), &[stopped(8).range]);
         assert_eq!(Vec::from_iter(lost.iter().map(|it| (it.range.id, it.remains))), [(8, Remains::Nothing)]);
+    }
+
+    #[test]
+    fn a_promoted_part_keeps_its_name_when_a_sibling_becomes_visible() {
+        let sibling = ReplicaView { voters: BTreeMap::from([(ReplicaId::default(), ME.node)]), ..stopped(8) };
+        let promoted = RangeId { epoch: 7, ..stopped(9).range };
+        let lost = lost_ranges(&Landscape::alone(ME, "inbox", vec![sibling]), &[promoted]);
+        assert_eq!(lost.first().map(|it| it.range), Some(promoted));
     }
 
     #[test]
