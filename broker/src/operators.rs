@@ -275,6 +275,7 @@ impl Nodes {
             Figures => self.figures(true),
             CurrentFigures => self.figures(false),
             StoredTime => node.clock.wall().0,
+            CalendarTime => node.calendar.wall().0,
             Alarms => self.alarms(),
             Configuration => self.configuration(),
             Setup => self.setup(),

@@ -218,6 +218,24 @@ fn a_ban_or_token_that_has_already_ended_is_refused() -> io::Result<()> {
 }
 
 #[test]
+fn a_ban_or_token_has_either_an_end_or_a_duration() -> io::Result<()> {
+    let node = Node::start_default()?;
+    for (path, mut body) in
+        [("/bans", json!({ "kind": "user", "value": "ann" })), ("/tokens", json!({ "name": "wall", "role": "view" }))]
+    {
+        body["durationMillis"] = 0.into();
+        assert_eq!(call(api_of(&node), "POST", path, &body)?.0, 400);
+        body["durationMillis"] = 3_600_000.into();
+        ask(api_of(&node), "POST", path, &body)?;
+        let listed = get(api_of(&node), path)?;
+        assert!(listed[0]["untilMillis"].is_u64() && listed[0].get("durationMillis").is_none(), "{listed}");
+        body["untilMillis"] = listed[0]["untilMillis"].clone();
+        assert_eq!(call(api_of(&node), "POST", path, &body)?.0, 400);
+    }
+    Ok(())
+}
+
+#[test]
 fn a_new_ban_reports_the_ban_that_it_replaces() -> io::Result<()> {
     let node = Node::start_default()?;
     let ban = |until: Option<u64>, why: &str| {

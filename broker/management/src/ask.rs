@@ -131,6 +131,8 @@ questions! {
     /// The answer is a number of milliseconds since 1970. It differs from the date if somebody has corrected the date
     /// since the node started.
     StoredTime -> u64;
+    /// Requests the time by which bans and tokens expire, in milliseconds since 1970. Nodes of release 0.3.0 refuse it.
+    CalendarTime -> u64;
     /// Requests the state of the cluster as the node sees it.
     Health -> model::Health;
     /// Requests the nodes, stores and problems of the cluster as the node sees them.

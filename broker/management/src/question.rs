@@ -190,6 +190,7 @@ impl Question {
                     | Self::Traffic
                     | Self::TenantIncidents { .. }
                     | Self::StoredTime
+                    | Self::CalendarTime
                     | Self::Bans
                     | Self::AddBan(_)
                     | Self::RemoveBan { .. }

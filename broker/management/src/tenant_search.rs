@@ -31,7 +31,7 @@ impl Management {
             count: 1,
             clients: Some(own.unwrap_or(0)).filter(|hit| *hit > 0 || answers.missing.is_empty()),
             other_tenants: counts.into_keys().filter(|_| names_others).take(NAMED_MAX).collect(),
-            replaced: None,
+            ..Banned::default()
         }
     }
 

@@ -288,7 +288,7 @@ pub(crate) fn check_deletion(is_deleted: bool, tenant: &TenantId) -> Result<(), 
 /// Refuses a ban or token that would never be in force, and would only end the one that it replaces.
 pub(crate) fn refuse_if_past(draft: &Draft<'_>, until: Option<WallMs>) -> Result<(), AskError> {
     if until.is_some_and(|until| until <= draft.now()) {
-        let why = "the end is in the past; give untilMillis in milliseconds since 1970, or check the clocks";
+        let why = "the end is in the past; give untilMillis in milliseconds since 1970, or use durationMillis";
         return Err(AskError::Refused(why.to_owned()));
     }
     Ok(())

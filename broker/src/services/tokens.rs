@@ -152,7 +152,7 @@ impl Tokens {
         let scope = if is_cluster { Scope::Table(Table::Tokens) } else { Scope::Tenant(Table::Tokens, of.clone()) };
         let token = |(key, row): (Key, Row)| {
             let (role, until_millis) = (field(&row, "role")?, row.until.map(|until| until.0));
-            Some(Token { tenant: other_tenant(&key.tenant), name: key.name, role, until_millis })
+            Some(Token { tenant: other_tenant(&key.tenant), name: key.name, role, until_millis, duration_millis: None })
         };
         let now = self.now();
         self.view.cached(&scope).into_iter().filter(|(_, row)| !row.has_expired(now)).filter_map(token).collect()
@@ -161,7 +161,7 @@ impl Tokens {
 
 /// Creates a token. It replaces a token with the same name and tenant.
 pub(crate) async fn add(editor: &Editor<'_>, token: Token) -> Result<NewToken, AskError> {
-    let Token { name, role, until_millis, tenant } = token;
+    let Token { name, role, until_millis, tenant, .. } = token;
     let tenant = tenant.map(TenantId::new).transpose().map_err(refused)?;
     if tenant == Some(TenantId::default()) {
         return Err(refused(

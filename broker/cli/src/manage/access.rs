@@ -2,13 +2,13 @@
 
 use super::table::{Table, shown};
 use super::{InTenant, escape, output, path, read};
-use crate::node::CommitArgs;
+use crate::node::{CommitArgs, Node};
 use crate::{CliError, amount};
 use base_types::units;
 use clap::{Args, Subcommand, ValueEnum};
-use management::model::{Ban, BanKind, Banned, ListedBan, NewToken, Token};
+use management::model::{BanKind, Banned, ListedBan, NewToken, Token};
 use management::words::{exists_in, moment, now_millis};
-use serde_json::json;
+use serde_json::{Value, json};
 
 /// Ban clients, users or IP addresses from the whole cluster
 #[derive(Args, Debug)]
@@ -77,6 +77,21 @@ fn end(until: Option<u64>) -> String {
     until.map_or_else(|| "never".to_owned(), |until| moment(until, now_millis()))
 }
 
+/// Adds a ban or token with a duration in milliseconds.
+fn add(node: &Node, path: &str, mut body: Value, duration: Option<u64>) -> Result<Value, CliError> {
+    let Some(duration) = duration else { return node.post(path, &body) };
+    let mut timed = body.clone();
+    timed["durationMillis"] = duration.into();
+    match node.post(path, &timed) {
+        // Nodes of release 0.3.0 accept only the end, so this machine's clock decides.
+        Err(CliError::Answered { why, .. }) if why.contains("unknown field `durationMillis`") => {
+            body["untilMillis"] = now_millis().saturating_add(duration).into();
+            node.post(path, &body)
+        }
+        answer => answer,
+    }
+}
+
 impl BanArgs {
     /// Runs `hermod ban`.
     ///
@@ -102,9 +117,9 @@ impl BanArgs {
             }),
             BanCommand::Add { kind, value, lasts, why } => {
                 let kind = BanKind::from(*kind);
-                let until_millis = lasts.map(|lasts| now_millis().saturating_add(lasts));
-                let ban = Ban { kind, value: value.clone(), until_millis, why: why.clone(), by: String::new() };
-                let Banned { clients, other_tenants, replaced, .. } = read(node.post("/api/v1/bans", &json!(ban))?)?;
+                let ban = json!({ "kind": kind, "value": value, "why": why });
+                let Banned { clients, other_tenants, replaced, until_millis, .. } =
+                    read(add(&node, "/api/v1/bans", ban, *lasts)?)?;
                 output::line(format_args!("the {} {} is banned", kind.name(), shown(value)))?;
                 if let Some(old) = replaced {
                     let why = if old.why.is_empty() { String::new() } else { format!(": {}", shown(&old.why)) };
@@ -193,10 +208,9 @@ impl TokenArgs {
                 if table.is_empty() { "there are no tokens\n".to_owned() } else { table.to_string() }
             }),
             TokenCommand::Add { name, role, lasts } => {
-                let until_millis = lasts.map(|lasts| now_millis().saturating_add(lasts));
-                let token =
-                    Token { name: name.clone(), role: role.clone(), until_millis, tenant: self.access.tenant.clone() };
-                let made: NewToken = read(node.post("/api/v1/tokens", &json!(token))?)?;
+                let (name, role, tenant) = (name.clone(), role.clone(), self.access.tenant.clone());
+                let token = Token { name, role, until_millis: None, duration_millis: None, tenant };
+                let made: NewToken = read(add(&node, "/api/v1/tokens", json!(token), *lasts)?)?;
                 output::line(made.token)
             }
             TokenCommand::Remove { name } => {

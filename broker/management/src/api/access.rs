@@ -95,18 +95,30 @@ impl Management {
         }
     }
 
+    /// Returns the end of a ban or token. A duration counts by the cluster's clock, because the caller's or this
+    /// machine's may be wrong.
+    async fn end(&self, until_millis: Option<u64>, duration_millis: Option<u64>) -> Result<Option<u64>, Problem> {
+        match (until_millis, duration_millis) {
+            (until, None) => Ok(until),
+            (Some(_), Some(_)) => Err(Problem::Wrong("give either untilMillis or durationMillis".to_owned())),
+            (None, Some(0)) => Err(Problem::Wrong("the duration must be greater than 0".to_owned())),
+            (None, Some(duration)) => Ok(Some(self.ask_here(ask::CalendarTime).await?.saturating_add(duration))),
+        }
+    }
+
     /// Bans a client, a user or an address.
     async fn ban(&self, caller: &Caller, ban: Ban) -> Result<Changed<model::Banned>, Problem> {
         let caller = &for_ban(caller, ban.kind)?;
-        let ban = Ban { by: caller.name.clone(), ..ban };
         // Afterwards, the clients are no longer connected.
         let hits = self.hits(ban.kind, &ban.value).await;
+        let until_millis = self.end(ban.until_millis, ban.duration_millis).await?;
+        let ban = Ban { by: caller.name.clone(), until_millis, duration_millis: None, ..ban };
         let changed = self.commit(caller, ask::AddBan(ban.clone())).await?;
         let Ban { kind, value, until_millis: until, why, .. } = ban;
         let replaced = changed.answer.clone();
         let instead = replaced.as_ref().map(|old| format!(", replacing {}", old.describe())).unwrap_or_default();
         audit!(self.gate, caller, { until, why, }, "banned the {} {value:?}{instead}", kind.name());
-        Ok(changed.with(model::Banned { replaced, ..hits }))
+        Ok(changed.with(model::Banned { replaced, until_millis, ..hits }))
     }
 
     /// Removes the ban of a client, a user or an address.
@@ -127,7 +139,8 @@ impl Management {
     /// Creates a token for the HTTP interface. It is valid for the tenant of the request, if there is one.
     async fn add_token(self: &Arc<Self>, caller: &Caller, token: Token) -> Result<Changed<NewToken>, Problem> {
         let (caller, management) = in_tenant(caller.clone(), self, token.tenant.clone())?;
-        let token = Token { tenant: caller.tenant.clone(), ..token };
+        let until_millis = self.end(token.until_millis, token.duration_millis).await?;
+        let token = Token { tenant: caller.tenant.clone(), until_millis, duration_millis: None, ..token };
         let made = management.commit(&caller, ask::AddToken(token.clone())).await?;
         let Token { name, role, until_millis: until, .. } = token;
         audit!(self.gate, &caller, { role, until, }, "created the token {name:?}");

@@ -42,6 +42,9 @@ pub struct Ban {
     /// End of the ban in milliseconds since 1970; if missing, the ban never ends.
     #[serde(default)]
     pub until_millis: Option<u64>,
+    /// Duration of the ban, from which the cluster's clock computes `untilMillis`. Only in a request.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub duration_millis: Option<u64>,
     /// Reason for the ban, as a note for other operators.
     #[serde(default)]
     #[schemars(length(max = 1024))]
@@ -89,6 +92,9 @@ pub struct Token {
     /// Time in milliseconds since 1970 at which the token expires; if missing, it never does.
     #[serde(default)]
     pub until_millis: Option<u64>,
+    /// Lifetime of the token, from which the cluster's clock computes `untilMillis`. Only in a request.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub duration_millis: Option<u64>,
     /// The only tenant for which the token is valid; if missing, it is valid for the whole cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tenant: Option<String>,

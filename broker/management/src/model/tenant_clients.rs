@@ -21,6 +21,9 @@ pub struct Banned {
     /// Active ban of the same client, user or address that the new one has replaced, even if it would have ended later.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replaced: Option<Ban>,
+    /// End of the new ban in milliseconds since 1970. Missing if it never ends.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub until_millis: Option<u64>,
 }
 
 /// A client with its tenant.

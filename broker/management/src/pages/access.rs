@@ -4,7 +4,7 @@ use super::forms::{Api, Fields, Next};
 use super::{Failure, Frame, InTenant, link, show as page};
 use crate::Problem;
 use crate::model::{BanKind, Banned, Changed, ListedBan, NewToken, Token};
-use crate::words::{count, filters, list, now_millis};
+use crate::words::{count, filters, list};
 use askama::Template;
 use axum::extract::Query;
 use axum::http::Method;
@@ -13,19 +13,19 @@ use base_types::units;
 use serde::Deserialize;
 use serde_json::json;
 
-/// Returns the end of a ban or token in milliseconds since 1970. The field `for` is empty if it never ends.
-pub(super) fn until_millis(fields: &Fields) -> Result<Option<u64>, Problem> {
+/// Returns the duration of a ban or token in milliseconds. The field `for` is empty if it never ends.
+pub(super) fn duration_millis(fields: &Fields) -> Result<Option<u64>, Problem> {
     let Some(text) = fields.given("for") else { return Ok(None) };
     let seconds =
         units::seconds(text).map_err(|error| Problem::Wrong(format!("{text:?} is not a duration: {error}")))?;
-    Ok(Some(now_millis().saturating_add(seconds.saturating_mul(1000))))
+    Ok(Some(seconds.saturating_mul(1000)))
 }
 
-/// Returns the value of the query parameter `did` after `action` has added a ban that ends at `until`.
-pub(super) fn did_ban(added: &Changed<Banned>, until: Option<u64>, action: &'static str) -> &'static str {
+/// Returns the value of the query parameter `did` after `action` has added a ban.
+pub(super) fn did_ban(added: &Changed<Banned>, action: &'static str) -> &'static str {
     match &added.answer.replaced {
         _ if added.warning.is_some() => super::PENDING,
-        Some(old) if old.outlasts(until) => "shorten",
+        Some(old) if old.outlasts(added.answer.until_millis) => "shorten",
         _ => action,
     }
 }
@@ -82,10 +82,9 @@ pub(super) async fn change_bans(api: Api, fields: Fields) -> Result<Next, Proble
     match fields.action() {
         "add" => {
             let (value, why) = (value.trim(), fields.get("why"));
-            let until = until_millis(&fields)?;
-            let ban = json!({ "kind": kind, "value": value, "untilMillis": until, "why": why });
+            let ban = json!({ "kind": kind, "value": value, "durationMillis": duration_millis(&fields)?, "why": why });
             let added: Changed<Banned> = api.send(Method::POST, &["bans"], &[], Some(ban)).await?;
-            let did = did_ban(&added, until, "add");
+            let did = did_ban(&added, "add");
             let missed = if added.answer.clients == Some(0) { kind } else { "" };
             Ok(Next::open("/ui/bans", &[("did", did), ("value", value), ("missed", missed)]))
         }
@@ -136,8 +135,8 @@ pub(super) async fn change_tokens(api: Api, fields: Fields) -> Result<Next, Prob
             name.trim()
         ))),
         "add" => {
-            let token =
-                json!({ "name": name.trim(), "role": fields.get("role"), "untilMillis": until_millis(&fields)? });
+            let duration = duration_millis(&fields)?;
+            let token = json!({ "name": name.trim(), "role": fields.get("role"), "durationMillis": duration });
             let made: Changed<NewToken> = api.send(Method::POST, &["tokens"], &[], Some(token)).await?;
             Ok(Next::Reveal { secret: made.answer.token, is_pending: made.warning.is_some() })
         }

@@ -1,7 +1,7 @@
 //! Dashboard page about one client: its connection, its session, and what has happened to it, also if it never got in.
 //! On this page, an operator can disconnect the client, ban it, remove its bans, and end its session.
 
-use super::access::{did_ban, shortened, until_millis};
+use super::access::{did_ban, duration_millis, shortened};
 use super::forms::{Api, Fields, Next};
 use super::{Failure, Frame, InTenant, address, link, show as page};
 use crate::findings::Finding;
@@ -169,10 +169,10 @@ pub(super) async fn act(api: Api, fields: Fields) -> Result<Next, Problem> {
         // A ban also disconnects the client.
         action if action == "ban" || action == "disconnect" && fields.given("ban").is_some() => {
             let why = fields.given("why").unwrap_or("banned in the dashboard");
-            let until = until_millis(&fields)?;
-            let ban = json!({ "kind": "client", "value": client, "untilMillis": until, "why": why });
+            let duration = duration_millis(&fields)?;
+            let ban = json!({ "kind": "client", "value": client, "durationMillis": duration, "why": why });
             let added: Changed<Banned> = api.send(Method::POST, &["bans"], &[], Some(ban)).await?;
-            did_ban(&added, until, "ban")
+            did_ban(&added, "ban")
         }
         "disconnect" => api.post(&["clients", "disconnect"], named).await?.did("disconnect"),
         "end" if fields.given("sure").is_none() => {

@@ -35,6 +35,7 @@ impl Cluster for Recorder {
             Question::Health => return Ok(json!(Health::default())),
             Question::HasTenants => return Ok(json!(false)),
             Question::UserCount => return Ok(json!(0)),
+            Question::CalendarTime => return Ok(json!(1000)),
             Question::ClientsByTenant { .. } => return Ok(json!({})),
             Question::Tenants
             | Question::Bridges
@@ -357,6 +358,19 @@ async fn the_list_of_all_bans_removes_a_ban_of_the_tenant_that_its_row_names() {
     let form = "do=remove&kind=user&value=a&of=acme";
     let (status, _, changes) = Dashboard::new().submit("administer", OWN, "/ui/bans", form).await;
     assert!(status == StatusCode::SEE_OTHER && changes.to_string().contains("acme"), "{status}: {changes}");
+}
+
+#[tokio::test]
+async fn a_duration_counts_by_the_clock_of_the_cluster() {
+    for (path, form, question) in [
+        ("/ui/bans", "do=add&kind=user&value=a&for=1h", "addBan"),
+        ("/ui/client", "do=ban&id=a&for=1h", "addBan"),
+        ("/ui/tokens", "do=add&name=a&role=view&for=1h", "addToken"),
+    ] {
+        let (_, page, changes) = Dashboard::new().submit("administer", OWN, path, form).await;
+        assert_eq!(changes[0][question]["untilMillis"], 3_601_000, "{changes}: {page}");
+        assert_eq!(changes[0][question].get("durationMillis"), None, "nodes of release 0.3.0 can't read such a ban");
+    }
 }
 
 #[tokio::test]

@@ -63,7 +63,8 @@ impl Fixture {
 }
 
 fn token(name: &str, tenant: Option<&str>) -> Token {
-    Token { name: name.into(), role: "view".into(), until_millis: None, tenant: tenant.map(str::to_owned) }
+    let tenant = tenant.map(str::to_owned);
+    Token { name: name.into(), role: "view".into(), until_millis: None, duration_millis: None, tenant }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
