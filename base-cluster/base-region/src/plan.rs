@@ -8,6 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 /// Amount by which a [`Change`] raises the version. If a mistaken recovery forks the plan, the roster updates of one
 /// side then can't outrank an operator's command on the other.
 const COMMAND_STEP: u64 = 1 << 20;
+/// Latest time that a version can express with room for further changes: the year 2248.
+const LATEST_SETTING: u64 = u64::MAX / COMMAND_STEP / 2;
 
 /// ID of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -76,6 +78,20 @@ pub enum Change {
         /// The known nodes.
         roster: Roster,
     },
+    /// Adopts the setting of release 0.3.0, unless the plan already follows that setting, a later one or a promotion.
+    ///
+    /// If a partition interrupts the upgrade, a standby may be promoted by the setting while the old region commits the
+    /// earlier one. The plan of the later setting wins, also over the commands that follow the earlier one.
+    Migrate {
+        /// Time of the setting's last change, in milliseconds since 1970.
+        at: u64,
+        /// The active region.
+        active: String,
+        /// The lag limit in seconds.
+        limit: Option<u64>,
+        /// The known nodes.
+        roster: Roster,
+    },
     /// Makes another region the active one.
     Switch(String),
     /// Sets the lag limit, in seconds.
@@ -85,6 +101,11 @@ pub enum Change {
 }
 
 impl Plan {
+    fn first(version: u64, active: String, limit: Option<u64>, roster: Roster) -> Self {
+        let limit = limit.map(|secs| Limit { secs, since: version });
+        Self { version, active: Some(active), phase: Phase::Moving, limit, roster, earlier: None }
+    }
+
     /// Returns the rosters that quorums have to satisfy.
     pub(crate) fn rosters(&self) -> impl Iterator<Item = &Roster> {
         std::iter::once(&self.roster).chain(self.earlier.as_ref().map(|earlier| &earlier.roster))
@@ -117,9 +138,11 @@ impl Record {
         let mut plan = Plan { version: self.plan.version + COMMAND_STEP, ..self.plan.clone() };
         match (change, &self.plan.active) {
             _ if self.promoting().is_some() => return None,
-            (Change::Begin { active, limit, roster }, None) => {
-                plan.limit = limit.map(|secs| Limit { secs, since: plan.version });
-                (plan.active, plan.phase, plan.roster) = (Some(active), Phase::Moving, roster);
+            (Change::Begin { active, limit, roster }, None) => plan = Plan::first(plan.version, active, limit, roster),
+            (Change::Migrate { at, active, limit, roster }, _) => {
+                let version = at.min(LATEST_SETTING) * COMMAND_STEP;
+                let is_due = self.promotion.is_none() && version > self.plan.version;
+                return is_due.then(|| Plan::first(version, active, limit, roster));
             }
             (Change::Switch(to), Some(from)) if to != *from => {
                 plan.keep_earlier().active.extend((self.plan.phase != Phase::Moving).then(|| from.clone()));

@@ -163,6 +163,24 @@ mod tests {
     }
 
     #[test]
+    fn the_later_setting_of_release_0_3_0_wins_whatever_the_regions_are_called() {
+        let migrate = |at, active: &str| Change::Migrate {
+            at,
+            active: active.to_owned(),
+            limit: None,
+            roster: [(Member(1), "a".to_owned())].into(),
+        };
+        for (old, promoted) in [("east", "west"), ("west", "east")] {
+            let (earlier, later) = (migrate(1_800_000_000_000, old), migrate(1_800_000_060_000, promoted));
+            let old = changed(&changed(&Record::default(), earlier.clone()), Change::Limit(10));
+            let new = changed(&Record::default(), later.clone());
+            assert_eq!(merged(old.clone(), new.clone()), new);
+            assert_eq!(changed(&old, later.clone()), new, "the promoted region has not migrated by itself");
+            assert_eq!([new.changed(earlier), changed(&new, Change::Off).changed(later)], [None, None]);
+        }
+    }
+
+    #[test]
     fn of_two_promotions_that_follow_the_same_term_the_later_one_wins() {
         let (term, at) = (Term::default(), 1_800_000_000_000);
         assert!(term.next(Member(u64::MAX), at) < term.next(Member(1), at + 1));

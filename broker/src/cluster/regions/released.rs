@@ -25,7 +25,13 @@ impl Setting {
     }
 
     pub(crate) fn get(&self) -> Option<Active> {
-        serde_json::from_value(self.settings.get(ACTIVE).value).unwrap_or_default()
+        self.dated().map(|(active, _)| active)
+    }
+
+    /// Returns the choice with the time of its latest change, which is later than that of any choice that it replaced.
+    pub(crate) fn dated(&self) -> Option<(Active, u64)> {
+        let entry = self.settings.get(ACTIVE);
+        Some((serde_json::from_value(entry.value).ok()?, entry.version.0))
     }
 
     pub(crate) fn changes(&self) -> watch::Receiver<Arc<Entries>> {

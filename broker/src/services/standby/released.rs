@@ -5,7 +5,7 @@
 //! that knows of a promotion gives none, so the promotion only has to wait for the limit.
 
 use super::Site;
-use crate::cluster::{ActiveRegion, Status};
+use crate::cluster::{Active, ActiveRegion, Status};
 use crate::services::peers;
 use base_kv_api::balance::RegionState;
 use base_region::Change;
@@ -75,15 +75,18 @@ pub(super) fn apply(node: &Node, region: &ActiveRegion, is_standby: bool) {
     }
 }
 
-/// Commits the setting as the first plan, once all nodes can read plans and no promotion is in progress. Never returns.
+/// Commits the setting as the first plan, once all nodes can read plans and no promotion is in progress. Commits it
+/// again if cut-off nodes without a plan have promoted their region since. Never returns.
 pub(super) async fn migrate(site: Site<'_>) {
     let (status, region) = (site.status, &site.status.active_region);
     loop {
         sleep(ASK_EVERY).await;
-        let is_due = !region.has_record() && status.has_terms() && site.node.dist.leads();
-        if let Some(active) = region.released.get().filter(|active| is_due && !active.is_promoting) {
-            let begin = Change::Begin { active: active.name, limit: active.max_lag_seconds, roster: status.roster() };
-            if let Err(error) = region.agent.change(&site, begin).await {
+        let leads = status.has_terms() && site.node.dist.leads();
+        let is_due = |it: &Active| !it.is_promoting && (!region.has_record() || it.complete_before_millis.is_some());
+        if let Some((active, at)) = region.released.dated().filter(|(active, _)| leads && is_due(active)) {
+            let Active { name: active, max_lag_seconds: limit, .. } = active;
+            let change = Change::Migrate { at, active, limit, roster: status.roster() };
+            if let Err(error) = region.agent.change(&site, change).await {
                 debug!(%error, "can't commit the active region yet");
             }
         }
