@@ -99,6 +99,7 @@ impl Lags {
             term: Term::default(),
             last: [view.last.0, 0, 0, view.last.1],
             complete_before,
+            rolled_back_at: view.range.rolled_back_at().map(|at| at.0),
             part,
         };
         (holding, lag)

@@ -185,7 +185,7 @@ fn render(Regions { active, regions, max_lag_seconds, last_promotion, .. }: &Reg
 fn loss(name: &str, promotion: &Promotion) -> String {
     let known = match promotion.complete_before_millis {
         Some(at) => format!("{name} has everything that was acknowledged before {}. Later", instant(at)),
-        None => format!("A range in {name} was created again or has never caught up, so there is no recovery point:"),
+        None => format!("A range in {name} was recovered or has never caught up, so there is no recovery point:"),
     };
     let changes = promotion.last_change_millis.map(|at| format!("Note that {}.\n", later_changes_lost(at)));
     format!(
