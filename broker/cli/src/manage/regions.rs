@@ -165,19 +165,24 @@ fn unknown_lag(Regions { regions, .. }: &Regions) -> Option<String> {
     Some(format!("{} has not caught up", other.name))
 }
 
-fn render(Regions { active, regions, max_lag_seconds, last_promotion, .. }: &Regions) -> String {
+fn render(Regions { active, regions, max_lag_seconds, last_promotion, is_promoting, .. }: &Regions) -> String {
     match active {
         Some(name) => {
             let limit = max_lag_seconds
                 .map(|limit| format!("{name} stops while a standby is silent or behind for {limit} s\n"));
-            let promotion = last_promotion.as_ref().map(|LastPromotion { region, complete_before_millis, .. }| {
-                let before = complete_before_millis.map_or("an unknown time".to_owned(), instant);
-                format!("the last promotion, of {region}, kept everything that was acknowledged before {before}\n")
-            });
+            let promotion = last_promotion.as_ref().map(|last| describe(last, *is_promoting));
             let regions = regions.iter().map(|region| format!("region {}: {region}\n", region.name));
             regions.chain(limit).chain(promotion).collect()
         }
         None => "the cluster has no active region, so all nodes vote and serve clients\n".to_owned(),
+    }
+}
+
+fn describe(LastPromotion { region, complete_before_millis, .. }: &LastPromotion, is_in_progress: bool) -> String {
+    match complete_before_millis.map(instant) {
+        _ if is_in_progress => format!("{region} is being promoted, and accepts no clients yet\n"),
+        Some(at) => format!("the last promotion, of {region}, kept everything that was acknowledged before {at}\n"),
+        None => format!("the last promotion, of {region}, had no recovery point\n"),
     }
 }
 
@@ -194,4 +199,20 @@ fn loss(name: &str, promotion: &Promotion) -> String {
          Messages that were under way or delivered since may come again, also with QoS 2.\n{}",
         changes.unwrap_or_default()
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_complete_promotion_with_a_recovery_point_has_kept_everything() {
+        let claims = |is_promoting, complete_before_millis| {
+            let last_promotion = Some(LastPromotion { region: "west".to_owned(), term: 1, complete_before_millis });
+            let regions =
+                Regions { active: Some("west".to_owned()), is_promoting, last_promotion, ..Regions::default() };
+            render(&regions).contains("kept everything")
+        };
+        assert_eq!([claims(false, Some(1)), claims(true, Some(1)), claims(false, None)], [true, false, false]);
+    }
 }
