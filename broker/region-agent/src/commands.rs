@@ -5,6 +5,7 @@ use crate::{LAYOUT, ROUTES};
 use base_kv_api::KvError;
 use base_kv_api::balance::Liveness;
 use base_region::{Change, CompleteCopy, Event, Member, Obstacle, Record, Refusal, Report, Reports};
+use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use tokio::time::Instant;
 
@@ -122,11 +123,25 @@ impl Agent {
         let others = reports.iter().filter(|(node, it)| **node != self.me() && it.record.lineage == record.lineage);
         let others: BTreeSet<Member> = others.map(|(node, _)| *node).collect();
         let has_term = |report: &Report| report.record.lineage == record.lineage && report.record.term >= record.term;
-        if !others.is_empty() && !self.offer(&record, others).await.values().any(has_term) {
+        let is_alone = others.is_empty();
+        let answers = self.offer(&record, others).await;
+        // A node that knows a higher term must keep this one from completing its own.
+        self.learn(&answers).await?;
+        if !is_alone && !answers.values().any(has_term) {
             return Err(CommandError::Unconfirmed);
         }
         self.apply(Event::Told(&record)).await?;
         *self.waiting.lock() = Waiting::default();
+        Ok(())
+    }
+
+    /// Stores what is newer in the records of other nodes, beginning with the highest term.
+    async fn learn(&self, reports: &Reports) -> Result<(), CommandError> {
+        let mut records: Vec<&Record> = reports.values().map(|report| &report.record).collect();
+        records.sort_by_key(|record| Reverse(record.term));
+        for record in records {
+            self.apply(Event::Told(record)).await?;
+        }
         Ok(())
     }
 
@@ -147,9 +162,7 @@ impl Agent {
         }
         let reports = self.call(members.clone()).await;
         // Another node may have begun a promotion, or lifted the lag limit.
-        for report in reports.values() {
-            self.apply(Event::Told(&report.record)).await?;
-        }
+        self.learn(&reports).await?;
         if let Some(silent) = self.with_record(sources).intersection(&members).find(|it| !reports.contains_key(*it)) {
             return Err(CommandError::SilentSource(*silent));
         }
