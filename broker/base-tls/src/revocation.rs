@@ -121,10 +121,11 @@ impl RevocationLists {
     ) -> Result<(), CertificateError> {
         let issuer = self.by_issuer.get(&canonical(certificate.issuer()));
         let lists = issuer.ok_or(CertificateError::UnknownRevocationStatus)?.in_force(issuer_key);
-        let covering = || lists.iter().filter(|(list, _)| list.covers(certificate, role));
-        if covering().any(|(list, _)| list.has(certificate)) {
+        // A CA uses each serial number once, so a list revokes it even for another distribution point.
+        if lists.iter().any(|(list, _)| list.has(certificate)) {
             Err(CertificateError::Revoked)
-        } else if covering().any(|(_, signature)| *signature == Signature::Valid) {
+        } else if lists.iter().any(|(list, signature)| *signature == Signature::Valid && list.covers(certificate, role))
+        {
             Ok(())
         } else {
             Err(CertificateError::UnknownRevocationStatus)

@@ -39,6 +39,24 @@ fn the_list_of_a_root_revokes_an_intermediate_that_is_trusted_alone() {
 }
 
 #[test]
+fn a_list_for_another_distribution_point_revokes_a_trusted_ca() {
+    let point = |name: &str| CrlDistributionPoint { uris: vec![format!("http://ca.example/{name}.crl")] };
+    let root = Party::new("root", 1, Kind::Authority, None);
+    let factory = Party::with("factory", 2, Kind::Authority, Some(&root), |params, _| {
+        params.crl_distribution_points = vec![point("own")];
+    });
+    let device = Party::new("device", 3, Kind::Client, Some(&factory));
+    let accepted = |revoked: u64| {
+        let mut list = Party::edition(1, [revoked]);
+        list.issuing_distribution_point =
+            Some(CrlIssuingDistributionPoint { distribution_point: point("other"), scope: None });
+        let lists = [list.signed_by(&root.signer).unwrap(), factory.list(1, [])];
+        accepts(&verifier(&[&root, &factory], &lists), &device, &[])
+    };
+    assert_eq!([9, factory.serial].map(accepted), [true, false]);
+}
+
+#[test]
 fn an_expired_certificate_does_not_stand_in_for_its_revoked_successor() {
     let [root, factory, device] = root_factory_and_device();
     let expired = Party::with("factory", 4, Kind::Authority, Some(&root), |params, key| {
