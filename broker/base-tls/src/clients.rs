@@ -16,7 +16,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 use webpki::{EndEntityCert, KeyUsage, VerifiedPath};
-use x509_parser::prelude::X509Certificate;
+use x509_parser::prelude::{ParsedExtension, X509Certificate};
 
 /// Which clients a listener admits, besides those with a valid X.509 version 3 certificate.
 #[derive(Clone, Copy, Debug, Default)]
@@ -241,10 +241,14 @@ impl TrustedClients {
     }
 }
 
-/// Returns whether the key of a certificate may prove the identity of a client. rustls ignores `keyUsage`.
+/// Returns whether the key of a certificate may prove the identity of a client. rustls ignores `keyUsage` and
+/// `nsCertType`.
 fn may_log_in(certificate: &X509Certificate<'_>) -> bool {
-    let usage = certificate.key_usage().ok().flatten();
-    usage.is_none_or(|usage| usage.value.digital_signature() || usage.value.key_agreement())
+    certificate.extensions().iter().all(|extension| match extension.parsed_extension() {
+        ParsedExtension::KeyUsage(usage) => usage.digital_signature() || usage.key_agreement(),
+        ParsedExtension::NSCertType(kind) => kind.ssl_client(),
+        _ => true,
+    })
 }
 
 /// Converts an error of webpki, so that rustls sends the matching TLS alert.

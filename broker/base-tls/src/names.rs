@@ -1,9 +1,13 @@
 //! Compares the names in certificates. webpki compares subjects byte by byte, and fails every name constraint except
 //! those on DNS names and IP addresses.
 
+use x509_parser::asn1_rs::{Oid, oid};
 use x509_parser::prelude::{
     AttributeTypeAndValue, GeneralName, GeneralSubtree, RelativeDistinguishedName, X509Certificate, X509Name,
 };
+
+/// OID of `SmtpUTF8Mailbox`, an email address that the constraints on `rfc822Name` apply to (RFC 9598 §6).
+const UTF8_MAILBOX: Oid<'static> = oid!(1.3.6.1.5.5.7.8.9);
 
 /// Returns a form of a name that doesn't depend on its case, its spacing or its string types (RFC 5280 §7.1).
 pub(crate) fn canonical(name: &X509Name<'_>) -> String {
@@ -51,6 +55,7 @@ pub(crate) fn meets_constraints(certificate: &X509Certificate<'_>, authority: &X
 fn compare(name: &GeneralName<'_>, subtrees: Option<&[GeneralSubtree<'_>]>) -> Vec<Option<bool>> {
     let has_type = |base: &&GeneralName<'_>| match (name, base) {
         (GeneralName::OtherName(kind, _), GeneralName::OtherName(of_base, _)) => kind == of_base,
+        (GeneralName::OtherName(kind, _), GeneralName::RFC822Name(_)) => *kind == UTF8_MAILBOX,
         (GeneralName::Invalid(..), _) => true,
         _ => std::mem::discriminant(name) == std::mem::discriminant(*base),
     };
@@ -73,6 +78,8 @@ fn is_within(name: &GeneralName<'_>, base: &GeneralName<'_>) -> Option<bool> {
             base.rsplit_once('@')
                 .map_or_else(|| is_host(host, base), |(own, base)| own == mailbox && is_host(host, base))
         }
+        // Some parsers end the host at a backslash, and others don't.
+        (GeneralName::URI(name), _) if name.contains('\\') => return None,
         (GeneralName::URI(name), GeneralName::URI(base)) => {
             let authority = name.split_once(':')?.1.strip_prefix("//")?.split(['/', '?', '#']).next()?;
             is_host(authority.rsplit('@').next()?.split(':').next()?, base)
@@ -134,6 +141,7 @@ mod tests {
             (RFC822Name("ann@a.example"), RFC822Name("bob@a.example"), Some(false)),
             (URI("spiffe://a.example:1/dev"), URI("a.example"), Some(true)),
             (URI("spiffe://a.example@b.example/a.example"), URI("a.example"), Some(false)),
+            (URI("spiffe://b.example\\@a.example/"), URI("a.example"), None),
             (URI("urn:dev:7"), URI("a.example"), None),
             (URI("urn:dev:7?to=s://a.example/"), URI("a.example"), None),
             (IPAddress(&[10, 1, 2, 3]), IPAddress(&[10, 0, 0, 0, 255, 0, 0, 0]), Some(true)),

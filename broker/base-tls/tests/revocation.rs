@@ -153,6 +153,36 @@ fn the_constraints_of_a_ca_that_the_client_sends_apply_to_the_email_address_in_i
 }
 
 #[test]
+fn the_constraints_on_email_addresses_apply_to_an_internationalized_one() {
+    let root = Party::with("root", 1, Kind::Authority, None, |params, _| {
+        let excluded_subtrees = vec![GeneralSubtree::Rfc822Name("staff.example".to_owned())];
+        params.name_constraints = Some(NameConstraints { permitted_subtrees: Vec::new(), excluded_subtrees });
+    });
+    let accepted = |kind: u64| {
+        let device = Party::with("device", 2, Kind::Client, Some(&root), |params, _| {
+            let name = (vec![1, 3, 6, 1, 5, 5, 7, 8, kind], "zoë@staff.example".into());
+            params.subject_alt_names = vec![SanType::OtherName(name)];
+        });
+        accepts(&verifier(&[&root], &[]), &device, &[])
+    };
+    assert_eq!([5, 9].map(accepted), [true, false]);
+}
+
+#[test]
+fn a_certificate_whose_netscape_type_excludes_clients_is_refused() {
+    let root = Party::new("root", 1, Kind::Authority, None);
+    let accepted = |bits: u8| {
+        let device = Party::with("device", 2, Kind::Client, Some(&root), |params, _| {
+            let oid = [2, 16, 840, 1, 113_730, 1, 1];
+            params.custom_extensions = vec![CustomExtension::from_oid_content(&oid, vec![3, 2, 6, bits])];
+        });
+        accepts(&verifier(&[&root], &[]), &device, &[])
+    };
+    let (client, server) = (0x80, 0x40);
+    assert_eq!([client | server, server].map(accepted), [true, false]);
+}
+
+#[test]
 fn a_trusted_ca_with_an_unknown_extension_is_used_only_if_that_is_not_critical() {
     let accepted = |is_critical| {
         let mut extension = CustomExtension::from_oid_content(&[1, 3, 6, 1, 4, 1, 32_473, 1], vec![5, 0]);
