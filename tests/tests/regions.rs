@@ -169,6 +169,8 @@ fn a_promotion_begins_again_without_a_silent_source_only_after_its_eviction() ->
         Ok(answer.contains(r#""obstacles":["the old region may serve"#))
     };
     wait_until("the ranges are copied", LIMIT, || is_waiting(&cluster, 2))?;
+    assert!(is_waiting(&cluster, 2)?);
+    assert_eq!(fs::read_to_string(cluster.log(2))?.matches("the promotion of the region \"west\"").count(), 1);
     let has_copied =
         |node: &usize| fs::read_to_string(cluster.log(*node)).is_ok_and(|it| it.contains("rangeRecovered"));
     let source = (2..5).find(has_copied).ok_or_else(|| io::Error::other("no node has copied a range"))?;

@@ -38,8 +38,11 @@ pub(super) fn routes() -> [Route; 7] {
             .act(async |management, caller, OneRegion { name }| {
                 let question = ask::PromoteRegion { name: name.clone(), is_dry_run: false };
                 let promotion = management.ask_here(question).await?;
-                let step = if promotion.obstacles.is_empty() { "completed" } else { "began or continued" };
-                audit!(management.gate, &caller, {}, "{step} the promotion of the region {name:?}");
+                // Callers repeat the request while the promotion waits, which changes nothing.
+                if promotion.has_begun || promotion.obstacles.is_empty() {
+                    let step = if promotion.obstacles.is_empty() { "completed" } else { "began" };
+                    audit!(management.gate, &caller, {}, "{step} the promotion of the region {name:?}");
+                }
                 Ok(promotion)
             })
             .without_quorum(),

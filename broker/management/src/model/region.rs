@@ -95,4 +95,7 @@ pub struct Promotion {
     pub last_change_millis: Option<u64>,
     /// Reasons why the promotion is not complete. Repeat the request until there is none.
     pub obstacles: Vec<String>,
+    /// Whether this request has begun the promotion, or begun it again with other replicas.
+    #[serde(default)]
+    pub has_begun: bool,
 }

@@ -95,7 +95,12 @@ impl Nodes {
                 }
                 // The answers may show that another node has begun the promotion.
                 Ok(copy) if !self.has_to_begin(status, name)? || is_futile(status, name, &copy) => Ok(()),
-                Ok(_) => agent.promote(&site, name).await.inspect(|()| standby::apply(&self.node, status)),
+                Ok(_) => {
+                    let outcome = agent.promote(&site, name).await;
+                    // Other nodes may have stored a term that they have not confirmed.
+                    promotion.has_begun = matches!(outcome, Ok(()) | Err(CommandError::Unconfirmed));
+                    outcome.inspect(|()| standby::apply(&self.node, status))
+                }
                 Err(error) => Err(error),
             };
             match outcome {

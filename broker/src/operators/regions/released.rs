@@ -66,6 +66,7 @@ impl Nodes {
             complete_before_millis: active.complete_before_millis,
             last_change_millis: self.metadata.last_change(),
             obstacles: Vec::new(),
+            has_begun: !has_begun && !is_dry_run,
         };
         if is_dry_run {
             return Ok(promotion);
