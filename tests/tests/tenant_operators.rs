@@ -110,6 +110,36 @@ fn fill(node: &Node, tenant: &str, word: &str) -> io::Result<Client> {
     Ok(pump)
 }
 
+#[test]
+fn the_token_of_a_tenant_can_neither_ban_a_bridge_nor_delete_its_queue() -> io::Result<()> {
+    let (mut remote, data) = (Node::start_default()?, TempDir::new()?);
+    remote.daemon().kill()?;
+    let start = |top| Node::start(NodeSetup { top, data_dir: Some(data.path().join("data")), ..NodeSetup::default() });
+    let bridge =
+        format!("{{remote: {{url: 'mqtt://{}'}}, tenant: acme, topics: [{{topic: 'site/#'}}]}}", remote.mqtt());
+    let node = start(format!("bridges: {{up: {bridge}}}\n"))?;
+    let receivers = || get(&node, "/api/v1/subscriptions?topic=site/a&tenant=acme");
+    wait_until("the bridge has subscribed", LIMIT, || Ok(receivers()?.contains("$bridge/up")))?;
+    let token = token_of_acme(&node, "administer")?;
+    for (request, body) in [
+        ("POST /api/v1/clients/end-sessions", r#"{"clientIds": ["$bridge/up"]}"#),
+        ("POST /api/v1/bans", r#"{"kind": "client", "value": "$bridge/up"}"#),
+    ] {
+        assert_eq!(node.ask(request, &[("Authorization", &token)], body)?.0, 403, "{request}");
+    }
+    drop(node);
+
+    // Without its bridge, the session is offline.
+    let node = start(String::new())?;
+    wait_until("the session is offline", LIMIT, || {
+        Ok(get(&node, "/api/v1/clients?tenant=acme&state=asleep")?.contains("$bridge/up"))
+    })?;
+    let headers = [("Authorization", token.as_str()), ("tenant_id", "acme"), ("expiry_seconds", "0")];
+    assert_eq!(node.ask("DELETE /session", &headers, "")?.0, 200);
+    assert!(get(&node, "/api/v1/clients?tenant=acme")?.contains("$bridge/up"));
+    Ok(())
+}
+
 /// A request: method and path with query, and body.
 type Request = (&'static str, &'static str);
 

@@ -22,7 +22,7 @@ use crate::{Problem, bifromq, pages};
 use axum::Router;
 use axum::http::{StatusCode, Uri};
 use axum::middleware::from_fn_with_state;
-pub(crate) use clients::Change;
+pub(crate) use clients::{Change, is_foreign_bridge};
 use openapi::{Route, RouteList};
 use parameters::{Content, Parameters};
 use std::fmt;

@@ -3,7 +3,7 @@
 //! the error messages are longer. The default tenant is called `DevOnly`, and is also used when `tenant_id` is missing.
 
 use crate::access::{Viewer, confirm_token, enter, open};
-use crate::api::{AUDIT, BODY_MAX, Change};
+use crate::api::{AUDIT, BODY_MAX, Change, is_foreign_bridge};
 use crate::ask;
 use crate::cluster::ask_all;
 use crate::model::{Client, ClientView, NotChanged, Publish, Search, SleepingSession, State as ClientState};
@@ -272,7 +272,8 @@ async fn expire_sessions(Acting(caller, management, headers): Acting) -> Result<
         if let Some(missing) = page.missing.iter().find(|missing| missing.what == clients::no_leader().what) {
             return Err(Problem::Unavailable(missing.why.clone()));
         }
-        let sessions: Vec<_> = page.clients.into_iter().filter_map(if_old).collect();
+        let own = page.clients.into_iter().filter(|client| !is_foreign_bridge(&caller, &client.client_id));
+        let sessions: Vec<_> = own.filter_map(if_old).collect();
         if !sessions.is_empty() {
             let question = ask::EndSleepingSessions { sessions };
             let (ended, kept) = clients::end_sessions(&*management.cluster, &question).await;

@@ -1,5 +1,6 @@
 //! HTTP routes for bans, tokens and access rules.
 
+use super::clients::refuse_foreign_bridge;
 use super::openapi::{DELETE, Done, GET, POST, Route};
 use super::{Management, Role};
 use crate::Problem;
@@ -72,14 +73,15 @@ struct Banned {
 
 /// Returns the caller as the audit log records it for a ban. The ban of an address holds for all tenants, so it belongs
 /// to none of them, and their tokens can't change it.
-fn for_ban(caller: &Caller, kind: BanKind) -> Result<Caller, Problem> {
+fn for_ban(caller: &Caller, kind: BanKind, value: &str) -> Result<Caller, Problem> {
     match (kind, caller.is_confined) {
         (BanKind::Address, true) => {
             let why = "the ban of an address holds for all tenants, so it needs a token for the whole cluster";
             Err(Problem::Refused(StatusCode::FORBIDDEN, why.to_owned()))
         }
         (BanKind::Address, false) => Ok(Caller { tenant: None, ..caller.clone() }),
-        _ => Ok(caller.clone()),
+        (BanKind::Client, _) => refuse_foreign_bridge(caller, value).map(|()| caller.clone()),
+        (BanKind::User, _) => Ok(caller.clone()),
     }
 }
 
@@ -108,7 +110,7 @@ impl Management {
 
     /// Bans a client, a user or an address.
     async fn ban(&self, caller: &Caller, ban: Ban) -> Result<Changed<model::Banned>, Problem> {
-        let caller = &for_ban(caller, ban.kind)?;
+        let caller = &for_ban(caller, ban.kind, &ban.value)?;
         // Afterwards, the clients are no longer connected.
         let hits = self.hits(ban.kind, &ban.value).await;
         let until_millis = self.end(ban.until_millis, ban.duration_millis).await?;
@@ -123,7 +125,7 @@ impl Management {
 
     /// Removes the ban of a client, a user or an address.
     async fn remove_ban(&self, caller: &Caller, kind: BanKind, value: &str) -> Result<Changed<()>, Problem> {
-        let caller = &for_ban(caller, kind)?;
+        let caller = &for_ban(caller, kind, value)?;
         let removed = self.commit(caller, ask::RemoveBan { kind, value: value.to_owned() }).await?;
         if !removed.answer {
             let others = if self.is_confined { Vec::new() } else { self.ask_here(ask::AllBans).await? };

@@ -6,6 +6,8 @@ use crate::ask;
 use crate::cluster::{Answers, ask_all};
 use crate::model::{Missing, Order, Search};
 use crate::{Problem, clients};
+use axum::http::StatusCode;
+use base_types::ClientId;
 use schemars::JsonSchema;
 use serde::Deserialize;
 use std::collections::BTreeSet;
@@ -102,6 +104,20 @@ async fn change(
     management.change_clients(&caller, change, client_ids).await.map(|count| Done { count })
 }
 
+/// Returns whether a client is a bridge that the caller may not change. Bridges belong to the whole cluster, although
+/// each has its session in a tenant.
+pub(crate) fn is_foreign_bridge(caller: &Caller, client_id: &str) -> bool {
+    caller.is_confined && client_id.starts_with(ClientId::BRIDGE)
+}
+
+pub(super) fn refuse_foreign_bridge(caller: &Caller, client_id: &str) -> Result<(), Problem> {
+    if is_foreign_bridge(caller, client_id) {
+        let why = format!("{client_id:?} is a bridge, so this needs a token for the whole cluster");
+        return Err(Problem::Refused(StatusCode::FORBIDDEN, why));
+    }
+    Ok(())
+}
+
 impl Management {
     /// Disconnects clients and, for [`Change::EndSession`], deletes their sessions. Returns the number of clients that
     /// had a connection or a session.
@@ -116,6 +132,9 @@ impl Management {
                 "the request names {} clients; at most {AT_ONCE} are allowed",
                 client_ids.len()
             )));
+        }
+        if change == Change::EndSession {
+            client_ids.iter().try_for_each(|client_id| refuse_foreign_bridge(caller, client_id))?;
         }
         let cluster = &*self.cluster;
         let mut changed = BTreeSet::new();
