@@ -52,6 +52,8 @@ struct File {
     #[serde(default)]
     roles: Vec<Role>,
     anonymous_group: Option<String>,
+    #[serde(flatten)]
+    other: OtherKeys,
 }
 
 #[derive(Clone, Copy, Debug, Default, Deserialize)]
@@ -230,7 +232,15 @@ impl File {
         let of_acls = self.roles.iter().flat_map(|role| {
             role.acls.iter().map(move |acl| check("ACL of the role", &role.rolename, &acl.other, &[], &[]))
         });
-        let unknown = of_clients.chain(of_groups).chain(of_roles).chain(of_acls).flatten();
+        // Mosquitto 2.1 counts its changes in `changeIndex`.
+        let key = self
+            .other
+            .keys()
+            .find(|key| *key != "changeindex")
+            .map(|key| format!("the top level has the unknown key {key:?}"));
+        let group = self.anonymous_group.as_ref().filter(|name| self.groups.iter().all(|it| it.groupname != **name));
+        let of_file = [key, group.map(|name| format!("`anonymousGroup` names the unknown group {name:?}"))];
+        let unknown = of_file.into_iter().chain(of_clients).chain(of_groups).chain(of_roles).chain(of_acls).flatten();
         unknown.chain(self.repeated()).take(20).collect()
     }
 
@@ -537,6 +547,8 @@ mod tests {
             (r#"{"clients": [{"username": "a", "disable": true}]}"#, r#"client "a" has the unknown key "disable""#),
             (r#"{"clients": [{"username": "a", "roles": [{"rolename": "r"}]}]}"#, r#"unknown role "r""#),
             (r#"{"groups": [{"groupname": "g", "clients": [{"username": "a"}]}]}"#, r#"unknown client "a""#),
+            (r#"{"group": []}"#, r#"unknown key "group""#),
+            (r#"{"anonymousGroup": "guest"}"#, r#"unknown group "guest""#),
             (r#"{"roles": [{"rolename": "r", "acl": []}]}"#, r#"unknown key "acl""#),
             (
                 r#"{"roles": [{"rolename": "r", "acls": [{"acltype": "subscribeLiteral", "topic": "a", "prio": 1}]}]}"#,
@@ -547,7 +559,7 @@ mod tests {
             assert!(ignored(json).ends_with(expected), "{json}: {}", ignored(json));
             assert!(DynamicSecurity::parse(json).unwrap().warning().is_some());
         }
-        let written = FILE.replace(r#", {"rolename": "gone"}"#, "");
+        let written = FILE.replace(r#", {"rolename": "gone"}"#, "").replacen('{', r#"{"changeIndex": 7,"#, 1);
         assert_eq!(DynamicSecurity::parse(&written).unwrap().warning(), None);
     }
 }
