@@ -2,7 +2,7 @@
 //! range can continue only without its data.
 
 use base_kv_api::RangeId;
-use base_kv_api::balance::{Landscape, Liveness, ReplicaView};
+use base_kv_api::balance::{Landscape, Liveness, RegionState, ReplicaView};
 use base_kv_api::recovery::{Answer, BEING_RECOVERED, Member};
 use base_kv_balance::{ProblemKind, diagnose};
 use base_types::NodeId;
@@ -38,9 +38,14 @@ pub(super) fn lost_ranges(landscape: &Landscape, promoted: &[RangeId]) -> Vec<Lo
     // The wanted number of voters does not matter for these problems.
     let diagnosis = diagnose(landscape, 1);
     let part = diagnosis.ranges.iter().map(|health| health.range).find(|range| range.id != 0);
+    let is_blank = |range| diagnosis.ranges.iter().any(|health| health.range == range && health.voters.is_empty());
+    let mut running = landscape.nodes.values().filter(|node| node.liveness == Liveness::Alive);
+    let is_only_standby = running.all(|node| node.region == RegionState::Standby);
     let lost = diagnosis.problems.into_iter().filter_map(|problem| {
         let (range, missing) = match problem.kind {
             ProblemKind::NoMajority { missing, .. } => (problem.range?, missing),
+            // After a restart, a standby may know a range only by a learner that has received nothing.
+            ProblemKind::NoLeader if is_only_standby => (problem.range.filter(|range| is_blank(*range))?, Vec::new()),
             // The name of a range must not change when the operator recreates one of its siblings.
             ProblemKind::NotFound { id } => {
                 let named = promoted.iter().copied().find(|range| range.id == id);
@@ -135,6 +140,17 @@ mod tests {
         let promoted = RangeId { epoch: 7, ..stopped(9).range };
         let lost = lost_ranges(&Landscape::alone(ME, "inbox", vec![sibling]), &[promoted]);
         assert_eq!(lost.first().map(|it| it.range), Some(promoted));
+    }
+
+    #[test]
+    fn a_range_with_only_a_blank_learner_is_lost_if_only_standby_nodes_run() {
+        let lost = |region| {
+            let mut landscape = Landscape::alone(ME, "dist", vec![ReplicaView { role: Role::Learner, ..stopped(0) }]);
+            landscape.nodes.values_mut().for_each(|node| node.region = region);
+            Vec::from_iter(lost_ranges(&landscape, &[]).iter().map(|it| (it.range, it.remains)))
+        };
+        assert_eq!(lost(RegionState::Standby), [(stopped(0).range, Remains::Nothing)]);
+        assert_eq!(lost(RegionState::Active), []);
     }
 
     #[test]
