@@ -171,8 +171,12 @@ impl Nodes {
 fn is_futile(status: &Status, name: &str, copy: &CompleteCopy) -> bool {
     let agent = &status.active_region.agent;
     let reports = agent.waiting().reports;
-    let fails = |source: &Source| reports.get(&source.node).is_some_and(|report| report.trouble.is_some());
-    agent.with_record(|it| it.promoting().is_some_and(|it| it.region == name)) && copy.sources.iter().any(fails)
+    let current =
+        agent.with_record(|it| it.promoting().filter(|it| it.region == name).map(|it| it.copy.sources.clone()));
+    // Other nodes no longer try, so they report the failure of an earlier term.
+    let is_trying = |node| current.iter().flatten().any(|source| source.node == node);
+    let fails = |node| is_trying(node) && reports.get(&node).is_some_and(|report| report.trouble.is_some());
+    copy.sources.iter().any(|source| fails(source.node))
 }
 
 /// Returns what the promotion of a region waits for.
