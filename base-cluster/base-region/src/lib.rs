@@ -22,6 +22,7 @@ mod promotion;
 mod quorum;
 mod record;
 mod rule;
+mod space;
 
 pub use copy::{CompleteCopy, Division, Fill, Handover, Holding, Layout, Part, Range, Source};
 pub use machine::{Census, Effect, Event, Gate, Machine, Millis, Report, Reports, Stored};
@@ -29,3 +30,4 @@ pub use plan::{Change, Member, Phase, Plan, Roster};
 pub use promotion::{Obstacle, Promotion, Refusal};
 pub use quorum::Needs;
 pub use record::{Committed, Record, Term};
+pub use space::{Space, has_space};

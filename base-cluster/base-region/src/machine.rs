@@ -5,6 +5,7 @@ use crate::plan::{Member, Plan};
 use crate::promotion::{Obstacle, Promotion, Refusal};
 use crate::record::{Record, Term};
 use crate::rule::Rule;
+use crate::space::Space;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -38,8 +39,8 @@ pub struct Report {
     pub lag: Option<u64>,
     /// The node's replicas, frozen ones included.
     pub holdings: Vec<Holding>,
-    /// Those replicas of which no copy fits on the node's disk.
-    pub too_large: Vec<u64>,
+    /// The room for copies of the replicas.
+    pub space: Space,
     /// Why the node's last effect has failed.
     pub trouble: Option<String>,
     /// Milliseconds for which a lease of an earlier term may still last.
@@ -199,7 +200,7 @@ impl Machine {
     pub fn report(&self, now: Millis, region: Option<String>, lag: Option<u64>, holdings: Vec<Holding>) -> Report {
         let leased_for = u64::try_from(self.quiet_at.saturating_sub(now)).unwrap_or(0);
         let (record, is_prepared) = (self.record().clone(), self.is_prepared);
-        Report { record, region, lag, holdings, too_large: Vec::new(), trouble: None, leased_for, is_prepared }
+        Report { record, region, lag, holdings, space: Space::default(), trouble: None, leased_for, is_prepared }
     }
 
     /// Returns the copy with which [`Event::Promote`] would continue, and changes nothing.

@@ -348,11 +348,16 @@ impl Inner {
         copied.await.map_err(|error| KvError { doing: "copy a replica", cause: error.to_string() })?
     }
 
+    /// Returns the approximate size of a replica's data, in bytes.
+    pub(super) fn data_size(&self, slot: Slot) -> u64 {
+        let span = raft::data_slot_span(slot);
+        self.shared.data.size(&span.start..&span.end)
+    }
+
     /// Checks whether the disk has space for a copy of the replica. After the copy, the disk must still have the free
     /// space without which the node refuses commands.
     pub(super) fn check_space(&self, old: &Replica) -> Result<(), ExecuteError> {
-        let span = raft::data_slot_span(Slot(old.id.counter));
-        let needed = self.shared.data.size(&span.start..&span.end) + self.shared.space.needed();
+        let needed = self.data_size(Slot(old.id.counter)) + self.shared.space.needed();
         self.shared.space.look();
         let free = self.shared.space.free();
         if free < needed { Err(ExecuteError::NoSpace { needed, free }) } else { Ok(()) }

@@ -14,7 +14,7 @@ use crate::raft::{Change, LeaderId, LogId, Slot, global_key};
 use crate::range::Replica;
 use base_kv_api::recovery::{Answer, Fork, Member, RecoveryReport};
 use base_kv_api::{KvError, RangeId, ReplicaId};
-use base_region::{Holding, Part, Promotion, Range, Source, Term};
+use base_region::{Holding, Part, Promotion, Range, Source, Space, Term};
 use base_types::WallMs;
 use base_types::wire::Reader;
 use bytes::Bytes;
@@ -123,11 +123,14 @@ impl Host {
         Ok(())
     }
 
-    /// Returns the [replicas](Holding::replica) that a promotion could not copy for lack of disk space.
+    /// Returns the sizes of the [replicas](Holding::replica), and the disk space for a promotion's copies of them.
     #[must_use]
-    pub fn too_large_to_copy(&self) -> Vec<u64> {
-        let replicas: Vec<_> = self.inner.replicas.read().values().cloned().collect();
-        replicas.iter().filter(|it| self.inner.check_space(it).is_err()).map(|it| it.id.counter).collect()
+    pub fn space_for_copies(&self) -> Space {
+        let (inner, space) = (&self.inner, &self.inner.shared.space);
+        let counters: Vec<u64> = inner.replicas.read().values().map(|replica| replica.id.counter).collect();
+        space.look();
+        let replicas = counters.into_iter().map(|counter| (counter, inner.data_size(Slot(counter)))).collect();
+        Space { replicas, spare: space.free().checked_sub(space.needed()) }
     }
 
     /// Returns the replicas that have joined their range, frozen ones included. [`Holding::part`] is left to the

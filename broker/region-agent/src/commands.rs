@@ -4,7 +4,7 @@ use crate::agent::{Agent, Site};
 use crate::{LAYOUT, ROUTES};
 use base_kv_api::KvError;
 use base_kv_api::balance::Liveness;
-use base_region::{Change, CompleteCopy, Event, Member, Obstacle, Record, Refusal, Report, Reports};
+use base_region::{Change, CompleteCopy, Event, Member, Obstacle, Record, Refusal, Report, Reports, has_space};
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use tokio::time::Instant;
@@ -36,9 +36,9 @@ pub enum CommandError {
     /// No other node has confirmed the new term. The promotion may have begun nevertheless.
     #[error("no other node has confirmed the promotion")]
     Unconfirmed,
-    /// No replica of some range can be copied, so the promotion would stop the old region and then wait. Nothing has
+    /// The ranges can't all be copied, so the promotion would stop the old region and then wait. Nothing has
     /// changed.
-    #[error("a promotion copies each range, and no disk with a replica has room for that; free disk space first")]
+    #[error("a promotion copies each range, and the region's disks have no room for that; free disk space first")]
     DisksFull,
     /// This node can't store the record.
     #[error(transparent)]
@@ -179,7 +179,7 @@ impl Agent {
                 Err(CommandError::WouldFallBack { complete_before })
             }
             _ if needs_majority && answers * 2 <= members.len() => Err(CommandError::Minority),
-            Ok(_) if !has_space(region, &reports) => Err(CommandError::DisksFull),
+            Ok(_) if !has_space(&LAYOUT, region, &reports) => Err(CommandError::DisksFull),
             copy => Ok((copy?, reports)),
         }
     }
@@ -203,13 +203,4 @@ impl Agent {
             waiting.missing.clear();
         }
     }
-}
-
-/// Returns whether each range has a replica in a region whose node has the disk space to copy it.
-fn has_space(region: &str, reports: &Reports) -> bool {
-    let there = reports.iter().filter(|(_, report)| report.region.as_deref() == Some(region));
-    let fitting = there.flat_map(|(node, report)| {
-        report.holdings.iter().filter(|it| !report.too_large.contains(&it.replica)).map(move |it| (*node, it))
-    });
-    CompleteCopy::choose(&LAYOUT, fitting).is_ok()
 }

@@ -60,13 +60,13 @@ impl Agent {
 
     fn report(&self) -> Report {
         let (region, holdings) = (self.parts.region.clone(), self.holdings());
-        let too_large = self.parts.host.too_large_to_copy();
+        let space = self.parts.host.space_for_copies();
         let machine = self.machine.borrow();
         let plan = &machine.record().plan;
         let has_all_voters = plan.active == region && plan.phase != Phase::Moving;
         let lag = if has_all_voters { Some(0) } else { self.lags.of_own_region() };
         let mut report = machine.report(self.now(), region, lag, holdings);
-        report.too_large = too_large;
+        report.space = space;
         report.trouble.clone_from(&self.trouble.lock());
         report
     }
