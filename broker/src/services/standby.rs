@@ -31,7 +31,7 @@ pub(crate) fn apply(node: &Node, status: &Status) {
     let is_standby = status.is_standby(node.run.node);
     match (conditions.set(Condition::Standby, is_standby), is_standby) {
         (true, true) => info!("this node is in a standby region, so it sends clients to the active one"),
-        (true, false) => info!("this node accepts clients, because its region is no standby any more"),
+        (true, false) => info!("the region of this node is no longer a standby"),
         _ => {}
     }
     if !region.has_record() {
