@@ -376,13 +376,13 @@ fn a_region_without_replicas_is_guided_through_a_second_failover() -> io::Result
     launch(&mut cluster, 0, "region=east")?;
     until_says(&cluster, 0, "status", false, "no running node has a replica")?;
     until_says(&cluster, 0, "recover --force", true, "")?;
-    until_says(&cluster, 0, "status", false, "only standby nodes run")?;
-    until_says(&cluster, 0, "region promote east --yes", false, "all ranges have a quorum without west")?;
-    until_says(&cluster, 0, "region switch east", true, "region east: active")?;
+    until_says(&cluster, 0, "status", false, "Start the nodes of west, or run `hermod region promote east`")?;
+    let archives = cluster.json(0, "/recovery/archives")?["archives"].take();
+    until_says(&cluster, 0, "region switch east", false, "the old region could undo that")?;
+    until_says(&cluster, 0, "region promote east --yes", true, "there is no recovery point")?;
     wait_until("east serves", LIMIT, || Ok(cluster.unready(0).is_none()))?;
 
     // The old archives can still be imported after a further promotion.
-    let archives = cluster.json(0, "/recovery/archives")?["archives"].take();
     until_says(&cluster, 0, "balancer enable ReplicaCntBalancer", true, "")?;
     launch(&mut cluster, 1, "region=west")?;
     until_says(&cluster, 1, "region", true, " s behind")?;

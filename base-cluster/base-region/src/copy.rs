@@ -48,9 +48,6 @@ pub struct Holding {
     /// The replica has every write that was acknowledged before this time. A single range that has given its sessions
     /// away keeps the time from before.
     pub complete_before: Option<u64>,
-    /// Time of the range's last recovery that may have lost writes. From then on, `complete_before` only compares the
-    /// replica with what that recovery has kept.
-    pub rolled_back_at: Option<u64>,
     /// Part of the replica in the move of the sessions.
     pub part: Part,
 }
@@ -217,11 +214,6 @@ impl CompleteCopy {
             _ => holding.complete_before,
         };
         let complete_before = sources.iter().map(|source| complete_before(&source.holding)).min().flatten();
-        // A range that was recovered after this time may have had more in the old region.
-        let is_forked = |holding: &Holding| {
-            holding.rolled_back_at.is_some_and(|at| complete_before < Some(at) && Some(at) <= holding.complete_before)
-        };
-        let complete_before = complete_before.filter(|_| !sources.iter().any(|source| is_forked(&source.holding)));
         // The single range tells new nodes where the sessions are.
         sources.extend(single.filter(|_| is_spread));
         let division = if is_spread { Division::Spread { creation } } else { Division::Single };
@@ -239,8 +231,7 @@ mod tests {
     fn holding(id: u64, part: Part, complete_before: u64) -> Holding {
         let (store, range) = ("inbox".to_owned(), Range { id, lineage: 1, epoch: 1 });
         let complete_before = Some(complete_before);
-        let (term, rolled_back_at) = (Term::default(), None);
-        Holding { store, range, replica: id, term, last: [0; 4], complete_before, rolled_back_at, part }
+        Holding { store, range, replica: id, term: Term::default(), last: [0; 4], complete_before, part }
     }
 
     fn single(handover: Handover) -> Holding {
@@ -286,17 +277,6 @@ mod tests {
         assert_eq!(choose(&[new(2, Sealed, 20), new(3, Sealed, 20)]), Err(vec![("inbox", 0)]));
         let born_spread = [holding(2, Part::None, 20), holding(3, Part::None, 15)];
         assert_eq!(choose(&born_spread), Ok((Division::Spread { creation: 0 }, Some(15))));
-    }
-
-    #[test]
-    fn there_is_no_recovery_point_if_a_range_was_recovered_after_it() {
-        let point = |other, own| {
-            let recovered = Holding { rolled_back_at: Some(30), ..new(3, Fill::Recreated, own) };
-            choose(&[single(Handover::Emptied), new(2, Fill::Serving, other), recovered]).unwrap().1
-        };
-        assert_eq!(point(20, 40), None);
-        assert_eq!(point(35, 40), Some(35), "all ranges have followed their leaders since");
-        assert_eq!(point(20, 25), Some(20), "an abandoned promotion has copied the replica, with its time");
     }
 
     #[test]

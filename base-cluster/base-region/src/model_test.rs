@@ -96,7 +96,6 @@ impl Replica {
             term: self.term,
             last: [0, 0, 0, self.log],
             complete_before: Some(self.complete_before),
-            rolled_back_at: None,
             part: self.part,
         }
     }

@@ -50,7 +50,6 @@ mod tests {
             term: Term::default(),
             last: [0; 4],
             complete_before: None,
-            rolled_back_at: None,
             part: Part::None,
         };
         let report = |&spare| Report {

@@ -150,7 +150,6 @@ impl Host {
                 term,
                 last: [leader.term, leader.node_id.store, leader.node_id.counter, last.index],
                 complete_before,
-                rolled_back_at: replica.range.rolled_back_at().map(|at| at.0),
                 part: Part::None,
             })
         };

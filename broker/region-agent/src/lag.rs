@@ -99,7 +99,6 @@ impl Lags {
             term: Term::default(),
             last: [view.last.0, 0, 0, view.last.1],
             complete_before,
-            rolled_back_at: view.range.rolled_back_at().map(|at| at.0),
             part,
         };
         (holding, lag)
@@ -131,6 +130,17 @@ impl Agent {
         Ok(RegionCopy { lag_millis, complete_before_millis: by_time.complete_before, division: by_time.division })
     }
 
+    /// Returns whether an operator has recovered or recreated a replica's range in a standby region. The range then
+    /// has a history of its own, and no term fences the one in the active region.
+    #[must_use]
+    pub fn is_forked(&self, landscape: &Landscape, view: &ReplicaView) -> bool {
+        let is_standby = |node| landscape.nodes.get(node).is_some_and(|it| it.region == RegionState::Standby);
+        view.range.rolled_back_at().is_some()
+            && !view.voters.is_empty()
+            && view.voters.values().all(is_standby)
+            && self.with_record(|record| record.is_in_use() && record.plan.phase != Phase::Moving)
+    }
+
     /// Returns whether the region of this node could be promoted, so that its lag matters.
     fn measures(&self, site: &impl Site) -> bool {
         let (is_switching, is_limited_standby) = self.with_record(|record| {
@@ -152,9 +162,14 @@ impl Agent {
             let part = if store == SESSIONS { inbox.part_in_move(view.range.id) } else { Part::None };
             let has_given = matches!(part, Part::Single { handover: Handover::Given | Handover::Emptied, .. });
             // After a promotion, the leader of another replica has answered.
-            let is_same = host.replicas(store).iter().any(|it| it.replica == view.replica);
+            let same = host.replicas(store).into_iter().find(|it| it.replica == view.replica);
+            // The leader of a fork knows nothing of what the active region has acknowledged.
+            let follows = |it: ReplicaView| {
+                it.range.rolled_back_at().is_none()
+                    || site.landscape(store).is_some_and(|all| !self.is_forked(&all, &it))
+            };
             if !has_given
-                && is_same
+                && same.is_some_and(follows)
                 && let Err(error) = host.mark_complete(view.replica.counter, began.0).await
             {
                 debug!(%error, "can't store the recovery point of range {store} {}", view.range.id);

@@ -5,7 +5,7 @@ mod released;
 use super::alarms::alarms_of;
 use super::shared_settings::SharedSettings;
 use super::status::Status;
-use base_kv_api::balance::{Landscape, Liveness, NodeView, REGION, RegionState};
+use base_kv_api::balance::{Landscape, Liveness, NodeView, REGION, RegionState, Role};
 use base_region::{Gate, Member, Needs, Phase, Record, Roster};
 use base_types::NodeId;
 use management::Condition;
@@ -125,6 +125,15 @@ impl Status {
     /// Returns the state of the nodes if the cluster has an active region.
     fn with_regions(&self) -> Option<Landscape> {
         self.active_region.get().and(self.controls.first()).map(|control| control.landscape())
+    }
+
+    /// Returns whether a range was recovered in a standby region. Only a promotion can make that region the active one,
+    /// because the old region's history would replace the recovered one after a switch.
+    pub(crate) fn has_fork(&self) -> bool {
+        self.controls.iter().map(|control| control.landscape()).any(|all| {
+            let replicas = all.nodes.values().filter(|node| is_running(node)).flat_map(|node| &node.replicas);
+            replicas.filter(|it| it.role == Role::Leader).any(|it| self.active_region.agent.is_forked(&all, it))
+        })
     }
 
     pub(crate) fn is_standby(&self, node: NodeId) -> bool {
@@ -291,12 +300,13 @@ impl Status {
     /// Returns a problem if all running nodes are in standby regions.
     pub(super) fn only_standby_runs(&self) -> Option<Alarm> {
         let (active, all) = (self.active_region.get()?.name, self.with_regions()?);
-        let switch = format!("hermod region switch {}", shell(all.nodes.get(&all.me)?.region_name()?));
+        let command = if self.has_fork() { "promote" } else { "switch" };
+        let command = format!("hermod region {command} {}", shell(all.nodes.get(&all.me)?.region_name()?));
         all.nodes.values().filter(|node| is_running(node)).all(|node| node.region == RegionState::Standby).then(|| {
             let cause = "no node accepts clients, because only standby nodes run".to_owned();
             Condition::NoNodeAccepts
                 .because(cause)
-                .remedies(vec![format!("Start the nodes of {active}, or run `{switch}`")])
+                .remedies(vec![format!("Start the nodes of {active}, or run `{command}`")])
         })
     }
 

@@ -105,6 +105,11 @@ impl Nodes {
         if regions.active == name {
             return Ok(regions);
         }
+        if status.has_fork() {
+            let why = "a range was recovered in a standby region, and the old region could undo that; use `hermod region \
+                       promote`";
+            return Err(AskError::conflict(why));
+        }
         if let Some(name) = &name {
             check_target(status, find(&regions, name)?)?;
         }

@@ -130,7 +130,7 @@ impl Nodes {
         let Regions { active: Some(old), last_promotion, .. } = &regions else { return Err(no_standby(name)) };
         let waiting = active.agent.waiting();
         match () {
-            () if old != name && works => Err(still_works(&regions, old, name)),
+            () if old != name && works && !status.has_fork() => Err(still_works(&regions, old, name)),
             () if old != name && region.state == RegionState::Standby.name() => Ok(true),
             () if old != name => Err(no_standby(name)),
             () if regions.is_promoting => Ok(waiting.stuck_since.is_some_and(|since| since.elapsed() >= GIVE_UP_AFTER)),
