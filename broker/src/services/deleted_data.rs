@@ -4,7 +4,7 @@ use super::errors::refused;
 use base_kv_api::RangeId;
 use base_types::{ClientKey, TenantId};
 use hermod_data_path::delivery::node::Node;
-use hermod_data_path::delivery::revived::{DeletedBelow, is_brought_back};
+use hermod_data_path::delivery::revived::{DeletedBelow, is_brought_back, was_assigned};
 use inbox_store::Division;
 use management::words::shell;
 use management::{AskError, Question};
@@ -54,6 +54,11 @@ impl Record {
     /// Returns whether a recovery has brought back the session with this number in the Raft group `group`.
     pub(super) fn is_revived(&self, client: &ClientKey, number: u64, group: RangeId) -> bool {
         group.rolled_back_at().is_some_and(|at| is_brought_back(&self.sessions, client, number, at))
+    }
+
+    /// Returns whether the session with this number began before the deletion.
+    pub(super) fn follows(&self, client: &ClientKey, number: u64) -> bool {
+        was_assigned(&self.sessions, client, number)
     }
 
     /// Returns whether a stream with this tenant's name is from before the deletion.

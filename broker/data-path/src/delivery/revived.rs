@@ -36,7 +36,8 @@ pub fn is_brought_back(below: &DeletedBelow, inbox: &ClientKey, incarnation: u64
 }
 
 /// Returns whether the range of a client had counted past this session number when its tenant was deleted.
-fn was_assigned(below: &DeletedBelow, inbox: &ClientKey, incarnation: u64) -> bool {
+#[must_use]
+pub fn was_assigned(below: &DeletedBelow, inbox: &ClientKey, incarnation: u64) -> bool {
     // The eight ranges continue the numbers of the single one.
     let ranges = [Division::Whole, Division::Spread].map(|division| division.range_of(inbox.client.as_str()));
     ranges.iter().filter_map(|range| below.get(range)).any(|below| incarnation < *below)

@@ -164,7 +164,7 @@ async fn publish_will(
     if !node.refresh_access() {
         return Err(InboxError::Unavailable { cause: "this node can't read the users and rules".to_owned() });
     }
-    // A will records no generation. It belongs to that of its permit if its session still exists.
+    // A will records no generation, and can outlast its session. The number of that session shows a deletion since.
     if tenant.generation() > 0 {
         let caught_up = node.inbox.linearize_range(node.inbox.number_of(inbox)).await;
         caught_up.map_err(|error| InboxError::Unavailable { cause: error.to_string() })?;
@@ -172,13 +172,14 @@ async fn publish_will(
             return Err(InboxError::Unavailable { cause: Refused::TenantDeleted.to_string() });
         }
     }
-    let is_enabled = || tenant.settings().enabled && !node.is_revived(inbox, version.incarnation);
-    let is_allowed = if is_enabled() { Some(node.may_publish_will(inbox, will).await?) } else { None };
+    let is_enabled =
+        || Ok::<_, InboxError>(tenant.settings().enabled && !node.is_of_deleted_tenant(inbox, version.incarnation)?);
+    let is_allowed = if is_enabled()? { Some(node.may_publish_will(inbox, will).await?) } else { None };
     // These waits may have outlasted the range, if its recovery was undone.
     if !node.inbox.has_due_will(inbox, version) {
         return Ok(Outcome::NotDue);
     }
-    let Some(is_allowed) = is_allowed.filter(|_| is_enabled()) else {
+    let (Some(is_allowed), true) = (is_allowed, is_enabled()?) else {
         debug!(client = %inbox.client, topic = ?will.message.topic.as_str(), "dropped the will of this client, because its tenant is disabled or deleted");
         return drop_will(counters::TENANT_DISABLED).await;
     };
@@ -400,6 +401,21 @@ mod tests {
         until("the will is due", || node.inbox.has_due_will(&id, version)).await;
         assert!(publish_will(node, &id, version, &view.will.unwrap()).await.is_err());
         assert_eq!(node.metrics.node().dropped.get(counters::WILL_NOT_AUTHORIZED), 0);
+    }
+
+    #[tokio::test]
+    async fn a_will_that_has_outlasted_its_session_and_its_tenant_does_not_reach_the_next_tenant() {
+        let cluster = Cluster::start(1).await;
+        let node = &cluster.members[0].node;
+        let device = cluster.connect(0, Connect { will: Some(will()), ..persistent(Version::V5, "meter-7") }).await;
+        let id = ClientKey { tenant: TenantId::default(), client: ClientId::new("meter-7").unwrap() };
+        let version = node.inbox.view(&id, 0, 0).unwrap().unwrap().summary.version;
+        node.conditions.set(Condition::AccessUnknown, true);
+        drop(device);
+        until("the will is due", || node.inbox.has_due_will(&id, version)).await;
+        node.tenants.deleted.store(Arc::new([(id.tenant.clone(), node.inbox.next_incarnations())].into()));
+        node.conditions.set(Condition::AccessUnknown, false);
+        until("the will is dropped", || node.metrics.node().dropped.get(counters::TENANT_DISABLED) == 1).await;
     }
 
     #[tokio::test]

@@ -27,7 +27,10 @@ impl Sieve {
     pub(super) fn passes(&mut self, record: &mut Record) -> bool {
         match record {
             Record::Session(part) => !self.is_deleted(&part.client, part.number),
-            Record::Will { client, number, .. } => !self.is_deleted(client, *number),
+            // A will can outlast its session, and so the deletion, in any replica.
+            Record::Will { client, number, .. } => {
+                !self.deletions.get(&client.tenant).is_some_and(|it| it.follows(client, *number))
+            }
             Record::Stream(piece) => {
                 let deletion = self.deletions.get(&piece.stream.tenant);
                 !deletion.is_some_and(|it| it.has_ended(&piece.stream)) && self.streams.admit(piece)
