@@ -18,12 +18,17 @@ use base_types::{
     TopicName, WallMs,
 };
 use bytes::Bytes;
-use inbox_api::{Attach, Attached, QueueLimits, SessionVersion, WillFate};
+use inbox_api::{Adopts, Attach, Attached, QueueLimits, SessionRules, SessionVersion, WillFate};
 use std::sync::Arc;
 
 /// Returns whether a connecting client may take over a session that belongs to `owner`.
 fn may_take(attach: &Attach, owner: &str) -> bool {
     attach.adopts.allows(&attach.owner, owner)
+}
+
+/// Returns whether a node takes a session only to end or change it. A client always has access rules.
+fn is_without_client(attach: &Attach, form: AttachForm) -> bool {
+    form.is_stamped() && attach.adopts == Adopts::Anybodys && attach.rules == SessionRules::Unknown
 }
 
 /// Returns the limits of a resumed session. A queue that exceeds the `new` ones keeps its own, because the next message
@@ -53,7 +58,9 @@ impl State {
             return Ok(reply::superseded());
         }
         let recovered_at = self.last_loss(Some(WallMs(recovered_at))).map_or(0, |at| at.0);
-        self.cancel_deferred_wills(cx, attach, space)?;
+        if !is_without_client(attach, form) {
+            self.cancel_deferred_wills(cx, attach, space)?;
+        }
         let earlier = self.names.get(&attach.inbox).and_then(|incarnation| self.inboxes.get(incarnation));
         // Nodes that send an older form can't read this number in the reply.
         let subscribed = earlier.filter(|_| form.is_stamped()).map_or(0, |inbox| inbox.subscriptions.all);

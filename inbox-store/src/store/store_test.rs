@@ -706,6 +706,15 @@ async fn a_client_cancels_an_overdue_will_that_was_deferred_and_others_stay_conn
 }
 
 #[tokio::test]
+async fn a_deferred_will_stays_if_an_operator_ends_its_session() {
+    let node = Node::new();
+    let version = node.attach(with_will(attach("c", 100), 0)).await;
+    node.detach("c", version, WillFate::Defer { secs: 20 }).await;
+    node.store.attach(Attach { clean_start: true, adopts: Adopts::Anybodys, ..attach("c", 0) }).await.unwrap();
+    assert_eq!((node.store.count_of(&attach("c", 0).inbox.tenant), node.store.stats().wills), (0, 1));
+}
+
+#[tokio::test]
 async fn acknowledgements_out_of_order_leave_what_was_not_acknowledged() {
     let node = Node::new();
     let version = node.attach(attach("c", 100)).await;
