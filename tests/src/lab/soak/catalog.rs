@@ -299,7 +299,7 @@ pub(super) static KINDS: &[Kind] = &[
         "deny-will",
         Access,
         denied_wills::play,
-        &[("by", &["rules", "disconnect", "ban", "listener", "certificate", "gateway"])],
+        &[("by", &["rules", "disconnect", "ban", "listener", "certificate", "gateway", "deletion"])],
     ),
     action("remove-worker", Access, revocations::remove_worker, &[("by", &["user", "session-end"])]),
     action(

@@ -32,6 +32,7 @@ pub(super) fn play(site: &mut Site<'_>) -> io::Result<()> {
         "listener" => site.without_fault(deny_at_listener),
         "gateway" => site.without_fault(deny_at_gateway),
         "certificate" => site.without_fault(super::certificates::revoke),
+        "deletion" => site.without_fault(delete_tenant),
         _ => site.without_fault(deny_in_tenant),
     }
 }
@@ -78,6 +79,32 @@ fn deny_in_tenant(site: &mut Site<'_>) -> io::Result<()> {
         remove_user(site, &tenant, "removed")?;
         check_first(site, watcher, in_time)?;
         site.insist(&["acl", "clear"])?;
+    }
+    site.insist(&["tenant", "delete", &tenant, "--yes"])
+}
+
+/// Deletes a tenant while a drain has deferred a will without a session. The next tenant with that name must not get
+/// it.
+fn delete_tenant(site: &mut Site<'_>) -> io::Result<()> {
+    /// A drain defers wills by 20 s.
+    const DUE_WITHIN: Duration = Duration::from_secs(25);
+    site.until_healthy()?;
+    let (tenant, node) = (site.fresh_name(), site.draw_working()?);
+    let (mqtt, name) = (site.cluster.mqtt(node), site.names[node].clone());
+    let will = Some(Will { topic: "last/old", payload: "old", delay: 0 });
+    let _device = connect(site, mqtt, &tenant, Connect { will, ..Connect::clean(Level::V5, "old") })?;
+    site.load.fault();
+    site.insist(&["drain", &name])?;
+    site.insist(&["drain", &name, "--undo"])?;
+    site.insist(&["tenant", "delete", &tenant, "--yes"])?;
+    site.insist(&["tenant", "set", &tenant, "Enabled=true"])?;
+    site.until_ready()?;
+    let mut watcher = connect(site, mqtt, &tenant, Connect::persistent(Level::V5, "watcher"))?;
+    subscribe(&mut watcher, "last/#")?;
+    watcher.disconnect()?;
+    site.pass(DUE_WITHIN)?;
+    if !connect(site, mqtt, &tenant, Connect::persistent(Level::V5, "watcher"))?.drain()?.is_empty() {
+        site.load.report(Breach::Access, "a deleted tenant's will reached the next tenant with its name".to_owned());
     }
     site.insist(&["tenant", "delete", &tenant, "--yes"])
 }
