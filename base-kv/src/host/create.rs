@@ -26,7 +26,8 @@ fn refused(cause: &str) -> ExecuteError {
 impl Host {
     /// Continues a range without any data, because all its replicas are lost for good. `lost` are these replicas, as
     /// far as they are known. The range gets a new Raft group, as in a recovery. So if one of them returns, the new
-    /// group replaces it, and its node keeps the data in an archive.
+    /// group replaces it, and its node keeps the data in an archive. The new epoch is also higher than `above`, for a
+    /// caller that doesn't know the range's last one.
     ///
     /// # Errors
     /// Fails if this node has a replica of the range, or the storage engine fails.
@@ -34,11 +35,12 @@ impl Host {
         &self,
         store: &str,
         before: RangeId,
+        above: u64,
         lost: Vec<Member>,
     ) -> Result<RecoveryReport, ExecuteError> {
         // Use a separate task, so that a caller that is dropped does not leave a range that is recorded but never runs.
         let (inner, store) = (Arc::clone(&self.inner), store.to_owned());
-        let creating = critical("new range").spawn(async move { inner.recreate(store, before, lost).await });
+        let creating = critical("new range").spawn(async move { inner.recreate(store, before, above, lost).await });
         creating.await.unwrap_or_else(|error| Err(ExecuteError::Unknown(error.to_string())))
     }
 }
@@ -48,6 +50,7 @@ impl Inner {
         self: &Arc<Self>,
         store: String,
         before: RangeId,
+        above: u64,
         others: Vec<Member>,
     ) -> Result<RecoveryReport, ExecuteError> {
         self.registered(&store, before.id)
@@ -68,7 +71,7 @@ impl Inner {
             return Err(refused("this node has a replica of the range"));
         }
         let now = self.shared.clock.wall();
-        let after = before.recovered(now, 0, random()?);
+        let after = before.recovered(now, above, random()?);
         let record = self.write_down(&mut slots, &store, after, State::Founded, self.term()).await?;
         let survivor = ReplicaId { store: self.shared.store, counter: record.counter };
         let records = vec![record];

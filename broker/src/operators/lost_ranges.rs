@@ -71,6 +71,14 @@ pub(super) fn lost_ranges(landscape: &Landscape, promoted: &[RangeId]) -> Vec<Lo
     lost
 }
 
+/// Returns the highest epoch of the ranges that were created together with a lost one. They were also promoted together,
+/// which nothing else records if release 0.3.0 did it.
+pub(super) fn epoch_of_siblings(landscape: &Landscape, lost: RangeId) -> u64 {
+    let ranges = landscape.nodes.values().flat_map(|node| &node.replicas).map(|replica| replica.range);
+    let siblings = ranges.filter(|range| range.id != 0 && lost.id != 0 && range.creation() == lost.creation());
+    siblings.map(|range| range.epoch).max().unwrap_or(0)
+}
+
 fn remains(landscape: &Landscape, range: RangeId) -> Remains {
     let running = || landscape.nodes.iter().filter(|(_, node)| node.liveness == Liveness::Alive);
     let replicas =
@@ -90,7 +98,7 @@ mod tests {
     use super::*;
     use base_kv_api::ReplicaId;
     use base_kv_api::balance::{NodeView, Role};
-    use base_types::{Incarnation, NodeRun};
+    use base_types::{Incarnation, NodeRun, WallMs};
     use std::collections::BTreeMap;
     use std::time::Duration;
 
@@ -151,6 +159,16 @@ mod tests {
         };
         assert_eq!(lost(RegionState::Standby), [(stopped(0).range, Remains::Nothing)]);
         assert_eq!(lost(RegionState::Active), []);
+    }
+
+    #[test]
+    fn a_recreated_part_succeeds_the_lost_one_although_no_record_has_their_promotion() {
+        let promoted =
+            |id| ReplicaView { range: stopped(id).range.sibling(id).promoted(WallMs(9), 0, 0), ..stopped(id) };
+        let sibling = ReplicaView { voters: BTreeMap::from([(ReplicaId::default(), ME.node)]), ..promoted(8) };
+        let landscape = Landscape::alone(ME, "inbox", vec![sibling]);
+        let lost = lost_ranges(&landscape, &[])[0].range;
+        assert!(lost.recovered(WallMs(99), epoch_of_siblings(&landscape, lost), 0).succeeds(&promoted(9).range));
     }
 
     #[test]

@@ -2,7 +2,7 @@
 //! the answers of all members of a range about their state.
 
 use super::Nodes;
-use super::lost_ranges::{LostRange, Remains, has_log, lost_ranges};
+use super::lost_ranges::{LostRange, Remains, epoch_of_siblings, has_log, lost_ranges};
 use crate::cluster::{Home, STORES, describe_member, log_recovery, range_recovered};
 use crate::metadata;
 use crate::services::peers::{self, node_id};
@@ -249,7 +249,8 @@ impl Nodes {
             );
             return Err(AskError::Status(StatusCode::PRECONDITION_FAILED, why));
         }
-        let report = self.host.recreate(store, lost.range, lost.missing).await.map_err(AskError::conflict)?;
+        let above = epoch_of_siblings(&self.landscape(store), lost.range);
+        let report = self.host.recreate(store, lost.range, above, lost.missing).await.map_err(AskError::conflict)?;
         self.node.events.record_node(report.at, EventKind::RangeRecovered, log_recovery(&report));
         Ok(self.describe_recovery(&report).await)
     }
