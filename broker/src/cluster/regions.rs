@@ -27,6 +27,8 @@ pub(crate) struct Active {
     pub(crate) name: String,
     /// A promotion has begun, and no node accepts clients until it is complete.
     pub(crate) is_promoting: bool,
+    /// A promotion made this region the active one. Only the setting has this, and release 0.3.0 never sets it.
+    pub(crate) was_promoted: bool,
     /// After a promotion: time before which nothing that was acknowledged is missing.
     pub(crate) complete_before_millis: Option<u64>,
     /// Lag or silence of a standby region at which the active one stops serving.
@@ -58,6 +60,7 @@ impl ActiveRegion {
                 is_promoting: record.promoting().is_some(),
                 complete_before_millis: record.promotion.as_ref().and_then(|it| it.copy.complete_before),
                 max_lag_seconds: record.limit(),
+                ..Active::default()
             })
         })
     }

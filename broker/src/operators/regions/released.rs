@@ -55,6 +55,7 @@ impl Nodes {
                 is_promoting: true,
                 complete_before_millis: region.complete_before_millis,
                 max_lag_seconds: regions.max_lag_seconds,
+                ..Active::default()
             },
             _ => return Err(no_standby(name)),
         };
@@ -80,7 +81,7 @@ impl Nodes {
         };
         if promotion.obstacles.is_empty() {
             // The limit would stop the new region, whose standby is gone.
-            let active = Active { is_promoting: false, max_lag_seconds: None, ..active };
+            let active = Active { is_promoting: false, was_promoted: true, max_lag_seconds: None, ..active };
             self.activate_despite_lost_nodes(status, active).await?;
         }
         Ok(promotion)

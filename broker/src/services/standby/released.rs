@@ -82,7 +82,7 @@ pub(super) async fn migrate(site: Site<'_>) {
     loop {
         sleep(ASK_EVERY).await;
         let leads = status.has_terms() && site.node.dist.leads();
-        let is_due = |it: &Active| !it.is_promoting && (!region.has_record() || it.complete_before_millis.is_some());
+        let is_due = |it: &Active| !it.is_promoting && (!region.has_record() || it.was_promoted);
         if let Some((active, at)) = region.released.dated().filter(|(active, _)| leads && is_due(active)) {
             let Active { name: active, max_lag_seconds: limit, .. } = active;
             let change = Change::Migrate { at, active, limit, roster: status.roster() };
