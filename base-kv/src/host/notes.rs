@@ -67,10 +67,10 @@ pub(super) struct Origin {
 }
 
 impl Origin {
-    /// Returns what the new group has in common with the group `earlier`. That is unknown if another recovery lies
-    /// between them.
+    /// Returns what the new group has in common with the group `earlier`. That is known only for the group that it
+    /// continues. The log IDs of any other one, such as that of a competing recovery, can't be compared with its own.
     pub(super) fn fork_from(&self, earlier: &RangeId) -> Fork<LogId> {
-        self.fork.filter(|_| !self.before.succeeds(earlier)).map_or(Fork::Unknown, Fork::At)
+        self.fork.filter(|_| self.before == *earlier).map_or(Fork::Unknown, Fork::At)
     }
 }
 
@@ -320,6 +320,15 @@ mod tests {
         assert_eq!(read(9, Fork::Unknown), Fork::Unknown);
         assert_eq!(read(9, Fork::Disjoint), Fork::Disjoint);
         assert_eq!(read(1, Fork::Disjoint), Fork::Unknown, "the note of a damaged replica from release 0.3.0");
+    }
+
+    #[test]
+    fn a_recovery_knows_its_fork_only_from_the_group_that_it_continues() {
+        let last = LogId::new(LeaderId { term: 3, node_id: ReplicaId::default() }, 40);
+        let range = |epoch| RangeId { id: 0, lineage: 1, epoch };
+        let origin = Origin { before: range(2), fork: Some(last), parent: None };
+        let forks = [1, 2, 3].map(|epoch| origin.fork_from(&range(epoch)));
+        assert_eq!(forks, [Fork::Unknown, Fork::At(last), Fork::Unknown]);
     }
 
     #[test]
