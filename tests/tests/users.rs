@@ -518,6 +518,30 @@ fn a_waiting_will_outlasts_a_new_password_and_a_restore_but_not_its_user() -> io
 }
 
 #[test]
+fn a_restored_will_does_not_pass_a_ban_under_its_users_other_name() -> io::Result<()> {
+    let start = || {
+        let arguments = vec![IN_USE.to_owned(), "-Dauth.renamedUsers=old=new".to_owned()];
+        Node::start(NodeSetup { arguments, ..NodeSetup::default() })
+    };
+    let (node, restored) = (start()?, start()?);
+    ["old", "new"].into_iter().try_for_each(|name| add_to(&node, "default", name))?;
+    let will = Some(Will { topic: "wills", payload: "gone", delay: 3600 });
+    drop(Client::connect(node.mqtt(), &Connect { will, session_expiry: 3600, ..device("old", "pump") })?);
+    let file = node.scratch().join("backup").display().to_string();
+    run(&node, &["backup", "create"], &[&file])?;
+    run(&restored, &["restore"], &[&file])?;
+    run(&restored, &["ban", "add", "user"], &["old"])?;
+
+    let mut watcher = Client::connect(restored.mqtt(), &named("new", "secret"))?;
+    watcher.subscribe("wills", 1)?;
+    run(&restored, &["client", "pump", "--end-session", "--yes"], &[])?;
+    wait_until("the will is dropped", LIMIT, || {
+        assert!(watcher.drain()?.is_empty(), "the will was published");
+        Ok(restored.metric("hermod_messages_dropped_total{cause=\"will_not_authorized\"}")? > 0.0)
+    })
+}
+
+#[test]
 fn a_removed_users_will_does_not_pass_to_its_new_name_from_the_same_import() -> io::Result<()> {
     let arguments = vec![IN_USE.to_owned(), "-Dauth.renamedUsers=old=new".to_owned()];
     let node = Node::start(NodeSetup { arguments, ..NodeSetup::default() })?;

@@ -467,9 +467,9 @@ impl Source {
         };
         retained.each(&mut |tenant, message: Message| add(&Record::Retained { tenant, message: Box::new(message) }))?;
         let mut add_session = |part: Record| {
-            // Restored users get new incarnations, so a restore can't tell which wills a removal has cancelled.
+            // Restored users get new incarnations, so a restore can't tell by them who has set a will.
             let part = without_will_if(part, |client, will| {
-                self.node.is_user_removed(client, will, |name| settings.incarnation(&client.tenant, name))
+                !self.node.tie_to_author(client, will, |name| settings.incarnation(&client.tenant, name))
             });
             let Some(mut part) = part else { return Visit::More };
             if !sieve.passes(&mut part) {

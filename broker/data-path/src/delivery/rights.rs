@@ -143,20 +143,30 @@ impl Node {
         is_chain_revoked(&self.tls, &will.sender.certificates)
     }
 
-    /// Returns whether a will is cancelled because its user was removed. `incarnation` looks up a user of the client's
-    /// tenant. Returns false if that fails.
-    pub fn is_user_removed<E>(
+    /// Ties the will of a cluster user to the name that has set it, instead of the user's incarnation. Returns false if
+    /// that user was removed, which cancels the will. `incarnation` looks up a user of the client's tenant. If that
+    /// fails, the will stays as it is.
+    pub fn tie_to_author<E>(
         &self,
         client: &ClientKey,
-        will: &PendingWill,
+        will: &mut PendingWill,
         incarnation: impl Fn(&str) -> Result<Option<u64>, E>,
     ) -> bool {
-        let Some(WillRights { rules: rules @ WillRules::ClusterUser(_), .. }) = WillRights::of(&will.message) else {
-            return false;
+        let Some(rights @ WillRights { rules: WillRules::ClusterUser(_), .. }) = WillRights::of(&will.message) else {
+            return true;
         };
-        let is_other =
-            |user: UserName| incarnation(&user).is_ok_and(|it| it.map(WillRules::of_cluster_user) != Some(rules));
-        self.principals(client, &will.owner).into_iter().filter_map(|it| it.user).all(is_other)
+        let mut is_unknown = false;
+        for name in self.principals(client, &will.owner) {
+            match name.user.as_deref().map(&incarnation) {
+                Some(Ok(Some(found))) if WillRules::of_cluster_user(found) == rights.rules => {
+                    let tied = WillRights { rules: WillRules::Listed, name_tag: name_tag(&name), ..rights };
+                    Arc::make_mut(&mut will.message).expires_at = Some(tied.encode());
+                    return true;
+                }
+                found => is_unknown |= matches!(found, Some(Err(_))),
+            }
+        }
+        is_unknown
     }
 
     /// Returns the client under the name with which it has set its will, or under several if the will doesn't tell.

@@ -22,16 +22,20 @@ pub(super) fn record(part: Exported, node: &Node) -> Option<Record> {
 /// Removes the will from a record if it `is_cancelled`. Returns `None` if the record has nothing else.
 pub(super) fn without_will_if(
     mut record: Record,
-    is_cancelled: impl Fn(&ClientKey, &PendingWill) -> bool,
+    is_cancelled: impl Fn(&ClientKey, &mut PendingWill) -> bool,
 ) -> Option<Record> {
     match &mut record {
-        Record::Will { client, will, .. } if is_cancelled(client, &will.will) => return None,
-        Record::Session(part) => {
-            if let Some(state) = &mut part.state {
-                state.will.take_if(|it| is_cancelled(&part.client, &it.will));
+        Record::Will { client, will, .. } => {
+            if is_cancelled(client, &mut will.will) {
+                return None;
             }
         }
-        Record::Will { .. } | Record::Stream(_) | Record::Retained { .. } | Record::Setting { .. } => {}
+        Record::Session(part) => {
+            if let Some(state) = &mut part.state {
+                state.will.take_if(|it| is_cancelled(&part.client, &mut it.will));
+            }
+        }
+        Record::Stream(_) | Record::Retained { .. } | Record::Setting { .. } => {}
     }
     Some(record)
 }
