@@ -91,8 +91,8 @@ async fn end_all(
 }
 
 /// Ends the session of a client in the way in which a new connection with Clean Start and without session expiry would
-/// end it. With `asleep_since`, the session ends only if its client disconnected at that time and has not connected
-/// since. Returns whether the client had such a session.
+/// end it, except that a deferred will stays. With `asleep_since`, the session ends only if its client disconnected at
+/// that time and has not connected since. Returns whether the client had such a session.
 ///
 /// # Errors
 /// Fails if the session may still exist, because its store did not confirm the change.

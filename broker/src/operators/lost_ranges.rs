@@ -71,8 +71,8 @@ pub(super) fn lost_ranges(landscape: &Landscape, promoted: &[RangeId]) -> Vec<Lo
     lost
 }
 
-/// Returns the highest epoch of the ranges that were created together with a lost one. They were also promoted together,
-/// which nothing else records if release 0.3.0 did it.
+/// Returns the highest epoch of the ranges that were created together with a lost one. They were also promoted
+/// together, which nothing else records if release 0.3.0 did it.
 pub(super) fn epoch_of_siblings(landscape: &Landscape, lost: RangeId) -> u64 {
     let ranges = landscape.nodes.values().flat_map(|node| &node.replicas).map(|replica| replica.range);
     let siblings = ranges.filter(|range| range.id != 0 && lost.id != 0 && range.creation() == lost.creation());
