@@ -85,6 +85,7 @@ impl Step {
     pub(super) fn needs_jwts(&self) -> bool {
         self.kind.name == "deny-worker" && !self.is("jobs", "live")
             || self.kind.name == "restore-sessions" && self.is("of", "denied-member")
+            || self.kind.name == "deny-will" && self.is("by", "deletion")
     }
 
     /// Returns whether the nodes must ask an HTTP service.

@@ -92,18 +92,20 @@ fn delete_tenant(site: &mut Site<'_>) -> io::Result<()> {
     let (tenant, node) = (site.fresh_name(), site.draw_working()?);
     let (mqtt, name) = (site.cluster.mqtt(node), site.names[node].clone());
     let will = Some(Will { topic: "last/old", payload: "old", delay: 0 });
-    let _device = connect(site, mqtt, &tenant, Connect { will, ..Connect::clean(Level::V5, "old") })?;
+    // The deletion of a cluster user would cancel the will by itself.
+    let jwt = sign(json!({"aud": "mqtt", "tenant": tenant, "sub": "old"}));
+    site.insist(&["tenant", "set", &tenant, "Enabled=true"])?;
+    let _device = Client::connect(mqtt, &Connect { will, jwt: Some(&jwt), ..Connect::clean(Level::V5, "old") })?;
     site.load.fault();
     site.insist(&["drain", &name])?;
     site.insist(&["drain", &name, "--undo"])?;
     site.insist(&["tenant", "delete", &tenant, "--yes"])?;
     site.insist(&["tenant", "set", &tenant, "Enabled=true"])?;
     site.until_ready()?;
-    let mut watcher = connect(site, mqtt, &tenant, Connect::persistent(Level::V5, "watcher"))?;
+    let mut watcher = connect(site, mqtt, &tenant, Connect { keep_alive: 0, ..Connect::clean(Level::V5, "watcher") })?;
     subscribe(&mut watcher, "last/#")?;
-    watcher.disconnect()?;
     site.pass(DUE_WITHIN)?;
-    if !connect(site, mqtt, &tenant, Connect::persistent(Level::V5, "watcher"))?.drain()?.is_empty() {
+    if !watcher.drain()?.is_empty() {
         site.load.report(Breach::Access, "a deleted tenant's will reached the next tenant with its name".to_owned());
     }
     site.insist(&["tenant", "delete", &tenant, "--yes"])
