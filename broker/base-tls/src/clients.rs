@@ -2,7 +2,7 @@
 
 use crate::authorities::Hierarchy;
 use crate::legacy::{Version1, parse};
-use crate::limits::{Limits, parse_trusted};
+use crate::limits::{Limits, ValidAt, parse_trusted};
 use crate::revocation::{ListExpiry, RevocationLists, Role};
 use rustls::client::danger::HandshakeSignatureValid;
 use rustls::crypto::{self, WebPkiSupportedAlgorithms};
@@ -16,7 +16,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 use webpki::{EndEntityCert, KeyUsage, VerifiedPath};
-use x509_parser::prelude::{ParsedExtension, X509Certificate};
+use x509_parser::prelude::{ASN1Time, ParsedExtension, X509Certificate};
 
 /// Which clients a listener admits, besides those with a valid X.509 version 3 certificate.
 #[derive(Clone, Copy, Debug, Default)]
@@ -145,7 +145,7 @@ impl TrustedClients {
             && !self.still_trusts(certificate, intermediates, now)
     }
 
-    /// Returns whether a chain is valid, apart from the expiry of the client's own certificate since its handshake.
+    /// Returns whether a chain is valid, apart from the expiry of the certificates that the client has sent.
     #[must_use]
     pub fn still_trusts(
         &self,
@@ -153,9 +153,16 @@ impl TrustedClients {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> bool {
-        let end = parse(certificate).and_then(|it| u64::try_from(it.validity().not_after.timestamp()).ok());
-        let now = end.map_or(now, |end| now.min(UnixTime::since_unix_epoch(Duration::from_secs(end))));
-        self.verify_client_cert(certificate, intermediates, now).is_ok()
+        let Some(own) = parse(certificate).map(|it| it.validity().clone()) else { return false };
+        let at_latest = |end: ASN1Time| {
+            now.min(UnixTime::since_unix_epoch(Duration::from_secs(u64::try_from(end.timestamp()).unwrap_or(0))))
+        };
+        let ends = intermediates.iter().filter_map(|der| Some(parse(der)?.validity().not_after));
+        let first_end = ends.filter(|end| *end >= own.not_before).fold(own.not_after, Ord::min);
+        // A trusted CA may have expired since too, or may have been renewed after the end of a sent certificate.
+        [ValidAt::all(at_latest(own.not_after)), ValidAt { sent: at_latest(first_end), trusted: now }]
+            .into_iter()
+            .any(|at| self.verify(certificate, intermediates, at).is_ok())
     }
 
     /// Returns the revocation list in force that expires first.
@@ -177,12 +184,25 @@ impl TrustedClients {
         !self.limits.allow_any(now)
     }
 
+    fn verify(
+        &self,
+        certificate: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        at: ValidAt,
+    ) -> Result<(), CertificateError> {
+        match Version1::parse(certificate).filter(|_| self.policy.accepts_version_1) {
+            Some(old) => self.verify_version_1(&old, at)?,
+            None => self.verify_version_3(certificate, intermediates, at).map_err(certificate_error)?,
+        }
+        parse(certificate).filter(may_log_in).map(drop).ok_or(CertificateError::InvalidPurpose)
+    }
+
     /// Finds a path to a trusted CA that meets the limits of all CAs, and on which no certificate is revoked.
     fn verify_version_3(
         &self,
         certificate: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
-        now: UnixTime,
+        at: ValidAt,
     ) -> Result<(), webpki::Error> {
         let (certificate, usage) = (EndEntityCert::try_from(certificate)?, KeyUsage::client_auth());
         let (algorithms, anchors) = (self.algorithms.all, &self.anchors.roots);
@@ -195,9 +215,9 @@ impl TrustedClients {
             let chain: Vec<_> =
                 chain.iter().map(|der| parse(der)).collect::<Option<_>>().ok_or(webpki::Error::BadDer)?;
             self.check_revocation(&chain, index)?;
-            self.limits.allow(index, &chain, now).then_some(()).ok_or(webpki::Error::CertDistrusted)
+            self.limits.allow(index, &chain, at).then_some(()).ok_or(webpki::Error::CertDistrusted)
         };
-        certificate.verify_for_usage(algorithms, anchors, intermediates, now, usage, None, Some(&check)).map(drop)
+        certificate.verify_for_usage(algorithms, anchors, intermediates, at.sent, usage, None, Some(&check)).map(drop)
     }
 
     /// Checks the revocation status of every certificate in a chain that leads to the trusted certificate `index`.
@@ -225,9 +245,9 @@ impl TrustedClients {
     }
 
     /// Checks that a trusted CA has signed the certificate directly and within its limits, and that neither is revoked.
-    fn verify_version_1(&self, old: &Version1<'_>, now: UnixTime) -> Result<(), CertificateError> {
-        old.check(now)?;
-        let is_allowed = |index| self.limits.allow(index, std::slice::from_ref(old.certificate()), now);
+    fn verify_version_1(&self, old: &Version1<'_>, at: ValidAt) -> Result<(), CertificateError> {
+        old.check(at.sent)?;
+        let is_allowed = |index| self.limits.allow(index, std::slice::from_ref(old.certificate()), at);
         let authorities = self.authorities.iter().enumerate().filter_map(|(index, der)| Some((index, parse(der)?)));
         let mut signers = authorities.filter(|(_, it)| old.is_signed_by(it)).peekable();
         signers.peek().ok_or(CertificateError::UnknownIssuer)?;
@@ -284,13 +304,7 @@ impl ClientCertVerifier for TrustedClients {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        match Version1::parse(certificate).filter(|_| self.policy.accepts_version_1) {
-            Some(old) => self.verify_version_1(&old, now)?,
-            None => self.verify_version_3(certificate, intermediates, now).map_err(certificate_error)?,
-        }
-        if !parse(certificate).is_some_and(|certificate| may_log_in(&certificate)) {
-            return Err(CertificateError::InvalidPurpose.into());
-        }
+        self.verify(certificate, intermediates, ValidAt::all(now))?;
         Ok(ClientCertVerified::assertion())
     }
 

@@ -19,6 +19,20 @@ struct Authority {
     issuers: Vec<usize>,
 }
 
+/// Times at which the certificates of a chain must be valid. They differ only after the handshake.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ValidAt {
+    /// For the certificates that the client has sent.
+    pub(crate) sent: UnixTime,
+    pub(crate) trusted: UnixTime,
+}
+
+impl ValidAt {
+    pub(crate) fn all(time: UnixTime) -> Self {
+        Self { sent: time, trusted: time }
+    }
+}
+
 impl Limits {
     /// `revoked` tells which of the `trusted` certificates are revoked.
     pub(crate) fn new(trusted: &[X509Certificate<'_>], revoked: &[bool]) -> Self {
@@ -33,13 +47,13 @@ impl Limits {
 
     /// Returns whether the trusted certificate `anchor` allows a chain, and so does one line of its trusted issuers
     /// that are not revoked. `chain` has the client's certificate, followed by the CAs below `anchor`.
-    pub(crate) fn allow<'a>(&'a self, anchor: usize, chain: &[X509Certificate<'a>], now: UnixTime) -> bool {
+    pub(crate) fn allow<'a>(&'a self, anchor: usize, chain: &[X509Certificate<'a>], at: ValidAt) -> bool {
         let Some((client, sent)) = chain.split_first() else { return false };
         // A device whose own certificate is trusted needs no CA.
         let is_trusted = || self.0.iter().any(|it| *it.der == *client.as_raw());
-        sent.iter().enumerate().all(|(below, it)| may_sign(it, now) && may_vouch(it, &chain[..=below], now))
-            && (self.is_authority(anchor, now) || is_trusted())
-            && self.allow_through(anchor, chain, now)
+        sent.iter().enumerate().all(|(below, it)| may_sign(it, at.sent) && may_vouch(it, &chain[..=below], at.sent))
+            && (self.is_authority(anchor, at.trusted) || is_trusted())
+            && self.allow_through(anchor, chain, at.trusted)
     }
 
     /// Returns whether the limits of any trusted certificate allow clients. One that is no CA may be a device's own,

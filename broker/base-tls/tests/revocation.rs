@@ -368,6 +368,30 @@ fn replacing_a_ca_with_a_copy_withdraws_its_clients_only_if_the_copy_has_expired
 }
 
 #[test]
+fn renewing_a_root_withdraws_no_client_whose_chain_has_expired_since_its_handshake() {
+    let root = Party::new("root", 1, Kind::Authority, None);
+    let expired =
+        |name, kind| Party::with(name, 2, kind, Some(&root), |params, _| params.not_after = date_time_ymd(2020, 1, 1));
+    let renewed = Party::with("root", 4, Kind::Authority, None, |params, key| {
+        params.not_before = date_time_ymd(2021, 1, 1);
+        *key = KeyPair::from_pem(&root.signer.key().serialize_pem()).unwrap();
+    });
+    let factory = expired("factory", Kind::Authority);
+    let chains = [
+        (expired("device", Kind::Client).der, Vec::new()),
+        (Party::new("device", 3, Kind::Client, Some(&factory)).der, vec![factory.der.clone()]),
+    ];
+    for (successor, is_withdrawn) in [(renewed, false), (Party::new("root", 5, Kind::Authority, None), true)] {
+        let mut next = verifier(&[&successor], &[]);
+        next.replace(&verifier(&[&root], &[]));
+        for (device, sent) in &chains {
+            assert_eq!(next.has_withdrawn(device, sent, UnixTime::now()), is_withdrawn, "{} sent CAs", sent.len());
+            assert!(next.verify_client_cert(device, sent, UnixTime::now()).is_err());
+        }
+    }
+}
+
+#[test]
 fn an_expired_client_is_not_withdrawn_with_an_earlier_key_of_its_ca() {
     let [old, new] = [1, 2].map(|serial| Party::new("root", serial, Kind::Authority, None));
     let mut current = verifier(&[&new], &[]);
