@@ -1,5 +1,6 @@
 //! Tests of certificates that Mosquitto accepts and rustls alone does not. `openssl` creates them.
 
+use hermod_tests::lab::{Cluster, ClusterSetup, Net};
 use hermod_tests::wire::{Connect, Level};
 use hermod_tests::{
     Client, Daemon, Node, NodeSetup, Program, Tool, free_port, hermod, lacks, loopback, wait_until, wills_in,
@@ -328,6 +329,59 @@ fn a_will_without_a_delay_is_dropped_if_its_authority_is_removed_while_the_node_
     wait_until("the will is dropped", LIMIT, || {
         assert_eq!(watcher.drain()?, [], "the will was published");
         Ok(node.metric("hermod_messages_dropped_total{cause=\"will_not_authorized\"}")? > 0.0)
+    })
+}
+
+#[test]
+fn the_only_node_that_trusts_an_authority_decides_about_the_wills_of_its_clients() -> io::Result<()> {
+    if lacks(&[Program::OpenSsl, Program::MosquittoClients]) {
+        return Ok(());
+    }
+    let (pki, net) = (Pki::new()?, Net::loopback(3));
+    pki.issue("broker", "/CN=localhost", ("ca", 1), Some("subjectAltName=IP:127.0.0.1"))?;
+    pki.issue("device", "/CN=device", ("other", 1), Some("basicConstraints=CA:FALSE"))?;
+    let mut cluster = Cluster::start(&net, ClusterSetup::of(3)?, pki.0.path(), LIMIT)?;
+    let (ca, ports) = (pki.path("ca.pem"), [free_port()?, free_port()?, free_port()?]);
+    let trusted = |node: usize| pki.path(&format!("trusted-{node}.pem"));
+    for (node, port) in ports.into_iter().enumerate() {
+        fs::copy(&ca, trusted(node))?;
+        let [certificate, key, trusted] = [pki.path("broker.pem"), pki.path("broker.key"), trusted(node)];
+        let settings = format!(
+            "enable=true host=127.0.0.1 port={port} sslConfig.certFile={certificate} sslConfig.keyFile={key} \
+             sslConfig.trustCertsFile={trusted} sslConfig.clientAuth=REQUIRED"
+        );
+        let listener = settings.split(' ').map(|setting| format!("-DmqttServiceConfig.server.tlsListener.{setting}"));
+        cluster.kill(node)?;
+        cluster.change_arguments(listener.chain(["-Dauth.reloadIntervalSec=1".to_owned()]).collect());
+        cluster.launch(node)?;
+    }
+    cluster.wait_whole(LIMIT)?;
+    let node = (cluster.wait_leader("inbox", LIMIT)? + 1) % 3;
+    let (port, [certificate, key]) = (ports[node], ["device.pem", "device.key"].map(|it| pki.path(it)));
+    let login = format!("-h 127.0.0.1 -p {port} --cafile {ca} --cert {certificate} --key {key} -t a -V 5");
+    let may_log_in = || Tool::run("mosquitto_sub", &login.split(' ').chain(["-E"]).collect::<Vec<_>>()).is_ok();
+    fs::write(trusted(node), fs::read_to_string(&ca)? + &fs::read_to_string(pki.path("other.pem"))?)?;
+    wait_until("the node trusts the CA", LIMIT, || Ok(may_log_in()))?;
+    for id in ["trusted", "orphan"] {
+        let will = "--will-topic wills -D will will-delay-interval 3600 -x 3600";
+        let line = format!("{login} -i {id} {will} --will-payload {id}");
+        let _device = Tool::start("mosquitto_sub", &line.split(' ').collect::<Vec<_>>())?;
+        let is_connected = || Ok(cluster.run(node, &["events", "--client", id])?.1.contains("connected"));
+        wait_until("the device is connected", LIMIT, is_connected)?;
+    }
+    let mut watcher = Client::connect(cluster.mqtt(node), &Connect::persistent(Level::V5, "watcher"))?;
+    watcher.subscribe("wills", 1)?;
+    let end = |id| cluster.run(node, &["client", id, "--end-session", "--yes"]).map(|it| assert_eq!(it.0, Some(0)));
+    end("trusted")?;
+    assert_eq!(watcher.message()?.payload, "trusted");
+
+    fs::copy(&ca, trusted(node))?;
+    wait_until("the node no longer trusts the CA", LIMIT, || Ok(!may_log_in()))?;
+    end("orphan")?;
+    let is_counted = |line: &str| line.contains("will_not_authorized") && line.ends_with(" 1");
+    wait_until("the will is dropped", LIMIT, || {
+        assert_eq!(watcher.drain()?, [], "the will was published");
+        Ok((0..3).any(|node| cluster.get(node, "/metrics").is_ok_and(|(_, it)| it.lines().any(is_counted))))
     })
 }
 

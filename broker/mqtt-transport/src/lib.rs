@@ -24,7 +24,7 @@ pub use network::parse_network;
 pub use peer::{Peer, TlsPeer, TransportKind};
 pub use proxy::ProxyHeaderError;
 pub use setup::{HandshakeLimit, Kind, ProxyPolicy, Setup};
-pub use tls::standing::is_chain_revoked;
+pub use tls::standing::StoredChain;
 pub use tls::{ClientAuth, Tls, TlsError, TlsFiles};
 pub use transport::Transport;
 pub use ws::{FrameError, Origin, OriginError, UpgradeError, WsOptions, WsStream};

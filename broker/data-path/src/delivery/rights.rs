@@ -8,7 +8,7 @@ use bytestring::ByteString;
 use dist_worker::api::InboxMatch;
 use inbox_api::{Adopts, InboxError, Ownership, PendingWill, SessionRules};
 use mqtt_auth::{Permissions, Principal, UserName, WillRules, without_jwt};
-use mqtt_transport::{Peer, is_chain_revoked};
+use mqtt_transport::{Peer, StoredChain};
 use parking_lot::RwLock;
 use std::collections::HashMap;
 use std::sync::atomic::Ordering;
@@ -35,6 +35,15 @@ struct Known {
 /// Returns whether no listener admits a client with these permissions.
 fn is_shut_out(rights: &[Permissions]) -> bool {
     !rights.iter().any(Permissions::may_connect)
+}
+
+/// Decision of one node about a will. Among several nodes, the greatest one applies: listeners with the same name may
+/// have different CAs and users, and only a node that knows the client's CA can tell that it is revoked.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Verdict {
+    /// Whether the node trusts the CA of the client or has trusted it. True for a client without a certificate.
+    pub(super) knows_certificate: bool,
+    pub(super) allows: bool,
 }
 
 impl Node {
@@ -113,10 +122,27 @@ impl Node {
     /// only another node knows, and does not answer.
     pub(crate) async fn may_publish_will(&self, client: &ClientKey, will: &PendingWill) -> Result<bool, InboxError> {
         let PendingWill { message, owner, sender, .. } = will;
-        let of_listener = if self.lacks_listener_of(message) { self.ask_listener(client, will).await? } else { None };
+        let here = || self.judge_will(client, owner, message, &sender.certificates);
+        let verdict = match (!self.lacks_listener_of(message)).then(here) {
+            Some(verdict) if verdict.knows_certificate => verdict,
+            Some(_) => self.ask_listener(client, will).await?.into_iter().fold(here(), Ord::max),
+            None => self.ask_listener(client, will).await?.unwrap_or_else(here),
+        };
         let ban = self.bans.find(&client.tenant, "", &[&sender.username], sender.address, self.calendar.wall());
-        let here = || !self.is_certificate_revoked(will) && self.rules_allow_will(client, owner, message);
-        Ok(ban.is_none() && of_listener.unwrap_or_else(here))
+        Ok(ban.is_none() && verdict.allows)
+    }
+
+    /// Checks a will of the user `owner` against the CAs, users, rules and bans of this node.
+    pub(super) fn judge_will(
+        &self,
+        client: &ClientKey,
+        owner: &ByteString,
+        will: &Message,
+        chain: &[Bytes],
+    ) -> Verdict {
+        let chain = StoredChain::new(&self.tls, chain);
+        let allows = !chain.is_revoked() && self.rules_allow_will(client, owner, will);
+        Verdict { knows_certificate: !chain.is_foreign(), allows }
     }
 
     /// Returns whether a will records a listener that this node does not have.
@@ -140,7 +166,7 @@ impl Node {
 
     /// Returns whether a will is cancelled because its client's certificate was revoked, or has lost its CA.
     pub fn is_certificate_revoked(&self, will: &PendingWill) -> bool {
-        is_chain_revoked(&self.tls, &will.sender.certificates)
+        StoredChain::new(&self.tls, &will.sender.certificates).is_revoked()
     }
 
     /// Ties the will of a cluster user to the name that has set it, instead of the user's incarnation. Returns false if

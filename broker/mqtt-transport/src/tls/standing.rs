@@ -1,6 +1,7 @@
 //! Tracks whether the certificate of a client is still trusted after the TLS files have changed.
 
 use super::Tls;
+use base_tls::TrustedClients;
 use rustls::pki_types::{CertificateDer, UnixTime};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -37,15 +38,43 @@ impl Standing {
     }
 }
 
-/// Returns whether a listener has revoked a client's [chain](crate::TlsPeer::chain) or removed its CA, and no other one
-/// accepts it. A chain that the listeners have never known is not revoked: it may belong to another node's listener.
-pub fn is_chain_revoked(listeners: &[Arc<Tls>], chain: &[impl AsRef<[u8]>]) -> bool {
-    let chain: Vec<_> = chain.iter().map(|der| CertificateDer::from(der.as_ref())).collect();
-    let Some((certificate, intermediates)) = chain.split_first() else { return false };
-    let verifiers: Vec<_> = listeners.iter().filter_map(|tls| tls.in_force.load().clients.clone()).collect();
-    let now = UnixTime::now();
-    verifiers.iter().any(|it| it.has_withdrawn(certificate, intermediates, now))
-        && !verifiers.iter().any(|it| it.still_trusts(certificate, intermediates, now))
+/// A client's [chain](crate::TlsPeer::chain), as the listeners of this node judge it now.
+#[derive(Debug)]
+pub struct StoredChain<'a> {
+    chain: Vec<CertificateDer<'a>>,
+    verifiers: Vec<Arc<TrustedClients>>,
+}
+
+impl<'a> StoredChain<'a> {
+    /// Takes the TLS files that are in force. The chain is empty if the client had no certificate.
+    pub fn new(listeners: &[Arc<Tls>], chain: &'a [impl AsRef<[u8]>]) -> Self {
+        Self {
+            chain: chain.iter().map(|der| CertificateDer::from(der.as_ref())).collect(),
+            verifiers: listeners.iter().filter_map(|tls| tls.in_force.load().clients.clone()).collect(),
+        }
+    }
+
+    /// Returns whether a listener has revoked the chain or removed its CA, and no other one accepts it.
+    #[must_use]
+    pub fn is_revoked(&self) -> bool {
+        self.is_withdrawn() && !self.is_trusted()
+    }
+
+    /// Returns whether no listener has ever trusted the chain's CA. It may belong to another node's listener.
+    #[must_use]
+    pub fn is_foreign(&self) -> bool {
+        !self.chain.is_empty() && !self.is_trusted() && !self.is_withdrawn()
+    }
+
+    fn is_withdrawn(&self) -> bool {
+        let Some((own, sent)) = self.chain.split_first() else { return false };
+        self.verifiers.iter().any(|it| it.has_withdrawn(own, sent, UnixTime::now()))
+    }
+
+    fn is_trusted(&self) -> bool {
+        let Some((own, sent)) = self.chain.split_first() else { return false };
+        self.verifiers.iter().any(|it| it.still_trusts(own, sent, UnixTime::now()))
+    }
 }
 
 impl PartialEq for Standing {

@@ -1,8 +1,9 @@
 //! Asks a node that has the listener of a will whether its users, rules and CAs still allow that will. The leader of
-//! the client's session range publishes the will, and it may lack that listener.
+//! the client's session range publishes the will, and it may lack that listener or the client's CA.
 
 use super::OtherNodes;
 use crate::delivery::node::Node;
+use crate::delivery::rights::Verdict;
 use base_rpc::{CallError, Handler, Lane, Reply, Service};
 use base_types::wire::{Reader, put_prefixed, put_varint};
 use base_types::{ClientId, ClientKey, Message, NodeId, NodeRun, QoS, TenantId, TopicName, WallMs};
@@ -11,14 +12,11 @@ use bytestring::ByteString;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use inbox_api::{InboxError, PendingWill};
-use mqtt_transport::is_chain_revoked;
 use std::sync::{Arc, Weak};
 
-/// Answers of a node. It may also lack the listener, which it tells with an empty answer.
-const DENIED: u8 = 0;
-const ALLOWED: u8 = 1;
-/// The node has not applied all access changes that the asking node has.
-const BEHIND: u8 = 2;
+/// Answer of a node that has not applied all access changes that the asking node has. A node that lacks the listener
+/// sends an empty answer, and any other one the two flags of its [`Verdict`].
+const BEHIND: &[u8] = &[2];
 
 /// Will without its payload and properties.
 struct Question {
@@ -64,13 +62,13 @@ impl Question {
 }
 
 impl Node {
-    /// Returns whether any node with the listener of a will allows it, or `None` if no live node has that listener.
+    /// Returns the greatest verdict of the other nodes with the listener of a will, or `None` if no live node has it.
     /// Fails if a node that may have it can't tell now.
-    pub(crate) async fn ask_listener(
+    pub(in crate::delivery) async fn ask_listener(
         &self,
         client: &ClientKey,
         will: &PendingWill,
-    ) -> Result<Option<bool>, InboxError> {
+    ) -> Result<Option<Verdict>, InboxError> {
         let question = Question::encode(self.access_changes(), client, will);
         let (mesh, deadline) = (&self.other_nodes.mesh, self.confirmation.timeout());
         let ask = async |node: NodeId| {
@@ -80,9 +78,12 @@ impl Node {
         let (mut undecided, mut verdict) = (None, None);
         while let Some((node, answer)) = answers.next().await {
             match answer.as_deref() {
-                Ok([ALLOWED]) => return Ok(Some(true)),
-                // Another node may have a listener with the same name, and other users.
-                Ok([DENIED]) => verdict = Some(false),
+                Ok(&[knows, allows]) => {
+                    verdict = verdict.max(Some(Verdict { knows_certificate: knows != 0, allows: allows != 0 }));
+                    if knows != 0 && allows != 0 {
+                        return Ok(verdict);
+                    }
+                }
                 Ok([]) => {}
                 // A node of release 0.3.0 refuses the question, and so does one that is still starting.
                 Err(CallError::Refused { .. }) if !self.inbox.is_upgraded() => {}
@@ -93,16 +94,16 @@ impl Node {
         undecided.map_or(Ok(verdict), |node| Err(InboxError::Unavailable { cause: cause(node) }))
     }
 
-    fn answer_about_will(&self, question: &Question) -> Option<u8> {
+    fn answer_about_will(&self, question: &Question) -> Bytes {
         let Question { access_changes, client, owner, will, certificates } = question;
         if self.lacks_listener_of(will) {
-            return None;
+            return Bytes::new();
         }
         if !self.refresh_access_if_behind() || self.access_changes() < *access_changes {
-            return Some(BEHIND);
+            return BEHIND.into();
         }
-        let is_allowed = !is_chain_revoked(&self.tls, certificates) && self.rules_allow_will(client, owner, will);
-        Some(if is_allowed { ALLOWED } else { DENIED })
+        let Verdict { knows_certificate, allows } = self.judge_will(client, owner, will, certificates);
+        Bytes::copy_from_slice(&[knows_certificate.into(), allows.into()])
     }
 }
 
@@ -112,10 +113,9 @@ pub(super) struct WillResponder(pub(super) Weak<OtherNodes>);
 impl Handler for WillResponder {
     fn handle(&self, _: NodeRun, body: Bytes, reply: Reply) {
         let node: Option<Arc<Node>> = self.0.upgrade().and_then(|remote| remote.node.get()?.upgrade());
-        let answer = match node.zip(Question::decode(body)) {
+        reply.send(match node.zip(Question::decode(body)) {
             Some((node, question)) => node.answer_about_will(&question),
-            None => Some(BEHIND),
-        };
-        reply.send(answer.into_iter().collect());
+            None => BEHIND.into(),
+        });
     }
 }
