@@ -461,6 +461,10 @@ impl Access {
                 Answer::Continue(data) => return Decision::Continue(data),
                 // While a key is replaced, the next provider has the other one.
                 Answer::Refuse(refusal) if is_of_other_key(refusal) => of_other_key = of_other_key.or(Some(refusal)),
+                // The next provider may have the key. Otherwise this one could, so the token does not count as wrong.
+                Answer::Refuse(Refusal::Unavailable) if provider.checks_signatures() => {
+                    of_other_key = Some(Refusal::Unavailable);
+                }
                 Answer::Refuse(refusal) => return Decision::Refuse(refusal),
                 Answer::Accept(grant) if first > 0 && !is_for_named(&grant, info) => {
                     let why = "the credentials belong to a different user than the client's certificate";

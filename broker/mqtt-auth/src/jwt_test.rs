@@ -329,6 +329,16 @@ async fn a_key_that_was_withdrawn_between_logins_does_not_work_while_the_server_
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_failed_key_server_does_not_refuse_the_tokens_of_the_next_provider() {
+    let (next, _file) = jwt(json!({}), SECRET);
+    let providers: [Arc<dyn Provider>; 2] = [Arc::new(with_server()), Arc::new(next)];
+    let access = Access::open(AccessConfig::default()).unwrap().with_providers(providers);
+    assert!(matches!(access.login(&info(&with_secret(&json!({ "sub": "ann" })))).await, Decision::Accept(..)));
+    let of_server = info(&Issuer::new().token("ed", "EdDSA"));
+    assert!(matches!(access.login(&of_server).await, Decision::Refuse(Refusal::Unavailable)));
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_client_that_gives_up_during_the_first_request_harms_no_other() {
     let (jwt, issuer) = (with_server(), Issuer::new());
     PUBLISHED.set(Some(issuer.set()));
