@@ -187,6 +187,7 @@ pub(crate) async fn start(
         let comparison = cluster::compare_rules(Arc::clone(&membership.status), Arc::clone(&access), stop.clone());
         base_task::service("rules of other nodes", &stop, comparison);
     }
+    access.start();
     let reloader = Reloader { inputs, loaded, access, cluster, certificates, node: Arc::clone(&node), operators, logs };
     base_task::service("changed files", &stop, reloader.run(hangup, stop.clone()));
     Ok(Running {

@@ -208,6 +208,7 @@ fn a_token_lets_a_client_in_until_it_expires() -> io::Result<()> {
     let (issuer, asked) = serve_keys(keys)?;
     let top = format!("auth: {{ providers: [{{ jwt: {{ jwks: \"http://{issuer}/keys\", tenant: org }} }}] }}\n");
     let node = Node::start(NodeSetup { top, ..NodeSetup::default() })?;
+    wait_until("the node fetches the keys without a login", LIMIT, || Ok(asked.load(Ordering::Relaxed) > 0))?;
     let token = |org: &str, lifetime: i64| -> io::Result<String> {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).map_err(io::Error::other)?.as_secs();
         let expires = now.saturating_add_signed(lifetime);
@@ -244,7 +245,8 @@ fn a_token_lets_a_client_in_until_it_expires() -> io::Result<()> {
 
 #[test]
 fn a_provider_without_an_audience_causes_a_warning_wherever_an_operator_looks() -> io::Result<()> {
-    let top = "auth: { providers: [{ jwt: { jwks: 'https://id.example/keys' } }] }\n".to_owned();
+    let (issuer, _) = serve_keys(r#"{"keys": []}"#.to_owned())?;
+    let top = format!("auth: {{ providers: [{{ jwt: {{ jwks: 'http://{issuer}/keys' }} }}] }}\n");
     let node = Node::start(NodeSetup { top, ..NodeSetup::default() })?;
     let config = node.scratch().join("node.yml").display().to_string();
     let checked = Tool::run(hermod()?, &["config", "check", "--config", &config])?;

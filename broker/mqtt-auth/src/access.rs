@@ -313,6 +313,11 @@ impl Access {
         self.read_again(false)
     }
 
+    /// Calls [`Provider::start`] for the providers of the node and of all listeners.
+    pub fn start(&self) {
+        self.all_providers().for_each(|(_, provider)| provider.start());
+    }
+
     fn read_again(&self, force: bool) -> Result<bool, AccessError> {
         let mut invalid = self.reloading.lock();
         let providers = self.all_providers().map(|(name, provider)| {

@@ -242,6 +242,12 @@ impl Provider for Jwt {
         self.accept(&token, info).map_or_else(|why| Answer::Refuse(Refusal::Invalid(why)), Answer::Accept)
     }
 
+    fn start(&self) {
+        if let KeySource::Url(remote) = &self.keys {
+            remote.start();
+        }
+    }
+
     fn reload(&self, force: bool) -> Result<bool, ProviderError> {
         let KeySource::File(file) = &self.keys else { return Ok(false) };
         // Connected clients keep their rights until their tokens end.

@@ -329,6 +329,17 @@ async fn a_key_that_was_withdrawn_between_logins_does_not_work_while_the_server_
 }
 
 #[tokio::test(start_paused = true)]
+async fn keys_are_fetched_before_the_first_login_even_if_the_server_starts_later() {
+    let (jwt, issuer) = (with_server(), Issuer::new());
+    jwt.start();
+    for published in [None, Some(issuer.set()), None] {
+        PUBLISHED.set(published);
+        tokio::time::sleep(Duration::from_secs(15)).await;
+    }
+    assert_eq!(login(&jwt, &info(&issuer.token("ed", "EdDSA"))).await, user("ed"));
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_failed_key_server_does_not_refuse_the_tokens_of_the_next_provider() {
     let (next, _file) = jwt(json!({}), SECRET);
     let providers: [Arc<dyn Provider>; 2] = [Arc::new(with_server()), Arc::new(next)];

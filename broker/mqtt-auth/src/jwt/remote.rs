@@ -10,14 +10,14 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tracing::{info, warn};
 
 /// Time after which the keys are fetched again.
 const REFRESH_AFTER: Duration = Duration::from_secs(300);
 /// Minimum time between two requests.
 const PAUSE: Duration = Duration::from_secs(1);
-/// Time after a failure in which logins don't wait for a new request.
+/// Time after which a failed request is repeated. Logins don't wait for one meanwhile.
 const RETRY_AFTER: Duration = Duration::from_secs(10);
 /// Time for which a key id that the server does not have causes no further request.
 const MISSING_FOR: Duration = Duration::from_secs(30);
@@ -26,7 +26,7 @@ const MISSING_MAX: usize = 64;
 /// Time limit for the answer of the server.
 const DEADLINE: Duration = Duration::from_secs(5);
 
-/// Keys from a URL. They are fetched from the first login on, and kept while the server fails.
+/// Keys from a URL. They are fetched from the start of the node on, and kept while the server fails.
 pub(super) struct RemoteKeys {
     url: Url,
     fetch: Fetch,
@@ -60,6 +60,17 @@ impl RemoteKeys {
         Self { url, fetch, known: watch::Sender::default(), fetcher: OnceLock::new(), missing: Mutex::default() }
     }
 
+    /// Begins to fetch the keys. A node that has had no login needs them too if the server fails, as a standby does.
+    pub(super) fn start(&self) {
+        self.fetcher.get_or_init(|| {
+            base_task::critical("keys for tokens").spawn(keep_fetching(
+                self.url.clone(),
+                self.fetch,
+                self.known.clone(),
+            ))
+        });
+    }
+
     /// Checks the signature of a token. If no known key has signed it, the issuer may have a new one, so the result
     /// waits for a request that begins after this call. Returns `None` if the keys could never be fetched.
     pub(super) async fn verify(&self, token: &Token<'_>) -> Option<Verdict> {
@@ -87,13 +98,7 @@ impl RemoteKeys {
     async fn keys_after(&self, request: u64) -> Option<Arc<Keys>> {
         let is_settled = |known: &Known| known.ended >= request || known.has_just_failed();
         if !is_settled(&self.known.borrow()) {
-            self.fetcher.get_or_init(|| {
-                base_task::critical("keys for tokens").spawn(fetch_when_wanted(
-                    self.url.clone(),
-                    self.fetch,
-                    self.known.clone(),
-                ))
-            });
+            self.start();
             self.known.send_modify(|known| known.wanted = known.wanted.max(request));
             // The wait can't fail, because `self` has the sender.
             drop(self.known.subscribe().wait_for(is_settled).await);
@@ -108,11 +113,9 @@ impl Drop for RemoteKeys {
     }
 }
 
-async fn fetch_when_wanted(url: Url, fetch: Fetch, known: watch::Sender<Known>) {
+async fn keep_fetching(url: Url, fetch: Fetch, known: watch::Sender<Known>) {
     let (server, mut changes) = (authority(&url), known.subscribe());
     loop {
-        // Even without logins, the keys must be recent when the server begins to fail.
-        drop(timeout(REFRESH_AFTER, changes.wait_for(|known| known.wanted > known.ended)).await);
         known.send_modify(|known| known.begun += 1);
         let request = Request { url: url.to_string(), headers: Vec::new(), json: None };
         let answer = match timeout(DEADLINE, fetch(request)).await {
@@ -150,6 +153,9 @@ async fn fetch_when_wanted(url: Url, fetch: Fetch, known: watch::Sender<Known>) 
                 }
             }
         });
+        // Even without logins, the keys must be recent when the server begins to fail.
+        let due = Instant::now() + if known.borrow().failed.is_some() { RETRY_AFTER } else { REFRESH_AFTER };
         sleep(PAUSE).await;
+        drop(timeout_at(due, changes.wait_for(|known| known.wanted > known.ended)).await);
     }
 }
