@@ -18,7 +18,7 @@ use mqtt_auth::random_password;
 use parking_lot::RwLock;
 use ring::digest::{SHA256, digest};
 use serde_json::{Value, json};
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fmt::Write;
 use std::sync::Arc;
 use std::time::Duration;
@@ -130,18 +130,22 @@ impl Tokens {
         Author { token: key.zip(version), tenant, rows_max, requires_commit: caller.requires_commit }
     }
 
-    /// Makes room for another login, by ending the oldest ones of the tenant with the most logins if there are too
-    /// many.
+    /// Makes room for another login, if there are too many. In the tenant with the most logins, the token with the
+    /// most loses its oldest one.
     async fn limit_logins(&self) -> Result<(), AgreeError> {
         let entries = self.logins.entries().borrow().clone();
-        let mut by_tenant: BTreeMap<Option<&str>, Vec<_>> = BTreeMap::new();
-        for (id, entry) in entries.iter().filter(|(_, entry)| !entry.value.is_null()) {
-            by_tenant.entry(entry.value["tenant"].as_str()).or_default().push((entry.version, id));
+        let logins = || entries.iter().filter(|(_, entry)| !entry.value.is_null());
+        let mut by_tenant: BTreeMap<_, BTreeMap<_, BTreeSet<_>>> = BTreeMap::new();
+        for (id, entry) in logins() {
+            let by_token = by_tenant.entry(entry.value["tenant"].as_str()).or_default();
+            by_token.entry(entry.value["token"].as_str()).or_default().insert((entry.version, id));
         }
-        by_tenant.values_mut().for_each(|logins| logins.sort_unstable_by(|a, b| b.cmp(a)));
         // There can be several too many: people may log in on several nodes at the same time.
-        let surplus = (by_tenant.values().map(Vec::len).sum::<usize>() + 1).saturating_sub(LOGINS_MAX);
-        let oldest = |_| by_tenant.values_mut().max_by_key(|logins| logins.len())?.pop();
+        let surplus = (logins().count() + 1).saturating_sub(LOGINS_MAX);
+        let oldest = |_| {
+            let by_token = by_tenant.values_mut().max_by_key(|it| it.values().map(BTreeSet::len).sum::<usize>())?;
+            by_token.values_mut().max_by_key(|it| it.len())?.pop_first()
+        };
         let ended = (0..surplus).filter_map(oldest).map(|(_, id)| (id.clone(), Value::Null)).collect();
         self.logins.set_all(ended, &Expected::new()).await.map(drop)
     }

@@ -132,18 +132,20 @@ async fn a_login_survives_an_upgrade_but_does_not_return_with_its_restored_token
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_new_login_replaces_the_oldest_of_the_tenant_with_the_most() {
-    let node = Fixture::new().await;
-    let (tokens, secret) = (&node.tokens, node.add(token("eve", Some("acme"))).await);
-    let (own, first) = (tokens.log_in(b"own").await.unwrap(), tokens.log_in(secret.as_bytes()).await.unwrap());
-    // Logins of the same millisecond are equally old.
-    let then = std::time::Instant::now();
-    until("the clock has advanced", || then.elapsed().as_millis() > 1).await;
-    let mut last = String::new();
-    for _ in 0..LOGINS_MAX {
-        last = tokens.log_in(secret.as_bytes()).await.unwrap();
+async fn a_new_login_replaces_the_oldest_of_the_token_with_the_most() {
+    for tenant in [Some("acme"), None] {
+        let node = Fixture::new().await;
+        let (tokens, secret) = (&node.tokens, node.add(token("eve", tenant)).await);
+        let (own, first) = (tokens.log_in(b"own").await.unwrap(), tokens.log_in(secret.as_bytes()).await.unwrap());
+        // Logins of the same millisecond are equally old.
+        let then = std::time::Instant::now();
+        until("the clock has advanced", || then.elapsed().as_millis() > 1).await;
+        let mut last = String::new();
+        for _ in 0..LOGINS_MAX {
+            last = tokens.log_in(secret.as_bytes()).await.unwrap();
+        }
+        assert_eq!([own, first, last].map(|login| tokens.find_login(&login).is_some()), [true, false, true]);
     }
-    assert_eq!([own, first, last].map(|login| tokens.find_login(&login).is_some()), [true, false, true]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
