@@ -37,6 +37,8 @@ const IDLE: Duration = Duration::from_millis(400);
 const STALLED: Duration = Duration::from_secs(15);
 /// Time within which a new subscription takes effect at other nodes ("Delivery" in `docs/promises.md`).
 const TAKES_EFFECT: Duration = Duration::from_millis(50);
+/// Problem that the status names once the members that a step keeps offline have had jobs for a minute.
+const ABSENT_MEMBERS: &[&str] = &["the absent member"];
 
 /// Shared subscription in a tenant of its own.
 #[derive(Clone)]
@@ -319,7 +321,7 @@ pub(super) fn end_sessions(site: &mut Site<'_>) -> io::Result<()> {
             group.retry(site, move |group, mqtt, _| group.disconnect_in_burst(mqtt, &format!("leaver-{number}")))?;
         }
         // The broker stores what it has sent only after it has closed the connection.
-        site.until_healthy().map(|()| group)
+        site.until_healthy_but(ABSENT_MEMBERS).map(|()| group)
     })?;
     collect_left(site, group)
 }
@@ -594,7 +596,7 @@ pub(super) fn deny_at_renewal(site: &mut Site<'_>) -> io::Result<()> {
         let (code, _member) = site.beside_clients(TIMEOUT, move || (member.reauthenticate(&jwt), member))?;
         site.note(format!("  the member renews its JWT: {code:?}"));
         site.end_fault()?;
-        site.until_healthy().map(|()| group)
+        site.until_healthy_but(ABSENT_MEMBERS).map(|()| group)
     })?;
     group.collect(site, MEMBERS, |group, mqtt| Ok(vec![group.connect_denied(mqtt, DENIED[0])?]))
 }
