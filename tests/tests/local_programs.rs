@@ -119,7 +119,14 @@ fn a_person_logs_in_behind_nginx_without_giving_the_token_to_the_browser() -> io
     let token = fs::read_to_string(node.data_dir().join("api-token"))?;
     let form = "Content-Type: application/x-www-form-urlencoded\r\n";
     let page = format!("Host: hermod.example\r\nOrigin: https://hermod.example\r\n{form}");
-    let entered = answer(nginx.http, "POST /ui/login", &page, &format!("token={}&to=/ui/clients", token.trim()))?;
+    // nginx replaces the header `Host`, so only the browser knows whether the page is from the same site.
+    let from = |site: &str| format!("{page}Sec-Fetch-Site: {site}\r\n");
+    let credentials = format!("token={}&to=/ui/clients", token.trim());
+    for request in ["POST /ui/login", "POST /ui/logout"] {
+        let refused = answer(nginx.http, request, &from("cross-site"), &credentials)?;
+        assert!(refused.starts_with("HTTP/1.1 403") && !refused.to_lowercase().contains("set-cookie"), "{refused}");
+    }
+    let entered = answer(nginx.http, "POST /ui/login", &from("same-origin"), &credentials)?;
     assert!(entered.starts_with("HTTP/1.1 303") && entered.contains("/ui/clients"), "{entered}");
     let cookie =
         entered.lines().find_map(|line| line.strip_prefix("set-cookie: ").or(line.strip_prefix("Set-Cookie: ")));
@@ -131,9 +138,8 @@ fn a_person_logs_in_behind_nginx_without_giving_the_token_to_the_browser() -> io
     let login = cookie.split(';').next().unwrap_or_default();
     let bearer = format!("Bearer {}", login.split('=').nth(1).unwrap_or_default());
     assert_eq!(status(nginx.http, "GET /api/v1/clients", &[("Authorization", &bearer)], "")?, 401);
-    // nginx replaces the header `Host`, so only the browser knows whether the page is from the same site.
     let publish = |site: &str| {
-        let headers = format!("{page}Cookie: {login}\r\nSec-Fetch-Site: {site}\r\n");
+        let headers = format!("{}Cookie: {login}\r\n", from(site));
         answer(nginx.http, "POST /ui/messages", &headers, "topic=a&payload=x&qos=1")
     };
     assert!(publish("same-origin")?.starts_with("HTTP/1.1 303"));
@@ -141,7 +147,7 @@ fn a_person_logs_in_behind_nginx_without_giving_the_token_to_the_browser() -> io
     // Browsers send no `Origin` when they only open a page.
     let shown = answer(nginx.http, "GET /ui/overview", &format!("Host: hermod.example\r\nCookie: {login}\r\n"), "")?;
     assert!(shown.starts_with("HTTP/1.1 200") && shown.to_lowercase().contains("\r\nx-frame-options: deny\r\n"));
-    answer(nginx.http, "POST /ui/logout", &format!("{page}Cookie: {login}\r\n"), "")?;
+    answer(nginx.http, "POST /ui/logout", &format!("{}Cookie: {login}\r\n", from("same-origin")), "")?;
     assert!(publish("same-origin")?.starts_with("HTTP/1.1 303") && publish("same-origin")?.contains("/ui/login"));
     Ok(())
 }

@@ -28,8 +28,8 @@ pub trait Provider: Send + Sync + 'static {
     /// broker waits for the decision without a time limit. If the client disconnects, the broker drops the future.
     async fn login(&self, info: &ConnectInfo) -> Answer;
 
-    /// Starts background work, such as fetching keys. A node calls this once in a Tokio runtime, possibly after the first
-    /// login. A check of the configuration never does.
+    /// Starts background work, such as fetching keys. A node calls this once in a Tokio runtime, possibly after the
+    /// first login. A check of the configuration never does.
     fn start(&self) {}
 
     /// Returns what this provider knows about a client now, without its credentials. The client may be connected, or

@@ -16,7 +16,7 @@ use std::fmt;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-pub use gate::{Caller, Denied, Gate, Holder, LoginFuture, Role, Tokens, cookie_with, login_of};
+pub use gate::{Caller, Denied, Gate, Holder, LoginFuture, Role, Tokens, cookie_with, login_of, other_page};
 pub use server::{Encrypt, LongResponse, Stream, serve};
 pub use token::Token;
 

@@ -22,7 +22,7 @@ pub use counter::{Causes, Counter, Family, Level};
 pub use histogram::{Histogram, Histograms, Spread};
 pub use http::{
     AUDIT, ApiState, Caller, Denied, Encrypt, Gate, Holder, LoginFuture, LongResponse, Role, Stream, Token, Tokens,
-    cookie_with, login_of, router, serve,
+    cookie_with, login_of, other_page, router, serve,
 };
 pub use label::{Label, Layer, PacketKind, ProtocolVersion, Store};
 pub use logs::{EVENTS, LogConfig, LogError, LogFormat, LogHandle, NodeNames, init_logs};

@@ -5,12 +5,12 @@ use super::show as page;
 use crate::Management;
 use askama::Template;
 use axum::extract::{Form, Query, State};
-use axum::http::HeaderMap;
 use axum::http::header::{self, SET_COOKIE};
+use axum::http::{HeaderMap, StatusCode};
 use axum::response::{AppendHeaders, IntoResponse, Redirect, Response};
 use serde::Deserialize;
 use std::sync::Arc;
-use telemetry::{cookie_with, login_of};
+use telemetry::{cookie_with, login_of, other_page};
 
 /// Lifetime of the cookie in seconds: 30 days.
 const KEPT_FOR: u32 = 30 * 24 * 3600;
@@ -72,11 +72,20 @@ pub(super) struct Login {
     to: String,
 }
 
+/// Refuses a form of another site. `SameSite` doesn't keep its response from replacing the cookie.
+fn refuse_other_page(headers: &HeaderMap) -> Option<Response> {
+    let why = Some(format!("Refused: {}.", other_page(headers)?));
+    Some((StatusCode::FORBIDDEN, page(&LoginPage { to: String::new(), why })).into_response())
+}
+
 pub(super) async fn log_in(
     State(management): State<Arc<Management>>,
     headers: HeaderMap,
     Form(login): Form<Login>,
 ) -> Response {
+    if let Some(refusal) = refuse_other_page(&headers) {
+        return refusal;
+    }
     let refuse = |why: String| page(&LoginPage { to: login.to.clone(), why: Some(why) }).into_response();
     match management.gate.log_in(login.token.trim().as_bytes()).await {
         Ok(Some(id)) => {
@@ -89,6 +98,9 @@ pub(super) async fn log_in(
 }
 
 pub(super) async fn log_out(State(management): State<Arc<Management>>, headers: HeaderMap) -> Response {
+    if let Some(refusal) = refuse_other_page(&headers) {
+        return refusal;
+    }
     management.gate.log_out(&headers).await;
     ([(SET_COOKIE, cookie("", 0, false))], Redirect::to("/")).into_response()
 }

@@ -412,7 +412,8 @@ fn is_proxied(headers: &HeaderMap) -> bool {
 }
 
 /// Returns [`Denied::OtherPage`] if the request was made by a web page from another site.
-fn other_page(headers: &HeaderMap) -> Option<Denied> {
+#[must_use]
+pub fn other_page(headers: &HeaderMap) -> Option<Denied> {
     let origin = headers.get(header::ORIGIN)?.as_bytes();
     let host = headers.get(header::HOST).map_or(&b""[..], HeaderValue::as_bytes);
     let named = origin.strip_prefix(b"https://").or_else(|| origin.strip_prefix(b"http://"));
