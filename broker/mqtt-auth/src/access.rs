@@ -398,7 +398,7 @@ impl Access {
         // unlimited as soon as the correct password is remembered.
         if let Some(guess) = &guess
             && let Some(refusal) = self.refuse_guess(guess)
-            && !(refusal == Refusal::TooManyFailures && self.is_signed(info, first).await)
+            && !self.is_signed(info, first).await
         {
             return Decision::Refuse(refusal);
         }
@@ -435,7 +435,7 @@ impl Access {
     }
 
     /// Returns whether a client has a valid token. A client of another tenant may have sent wrong passwords with the
-    /// same user name.
+    /// same user name, or the token may have counted as a wrong password before its key was known.
     async fn is_signed(&self, info: &ConnectInfo, first: usize) -> bool {
         for (_, provider) in self.providers.iter().skip(first).filter(|(_, provider)| provider.checks_signatures()) {
             if matches!(provider.login(info).await, Answer::Accept(_)) {

@@ -372,15 +372,32 @@ async fn wrong_passwords_with_the_same_user_name_do_not_keep_a_valid_token_out()
     }
 }
 
+/// Provider that knows every user, and no password.
+struct Passwords;
+
+#[async_trait]
+impl Provider for Passwords {
+    async fn login(&self, _: &ConnectInfo) -> Answer {
+        Answer::Refuse(Refusal::BadCredentials)
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_token_that_was_taken_for_a_wrong_password_works_once_its_key_is_known() {
+    let (providers, issuer): ([Arc<dyn Provider>; 2], _) =
+        ([Arc::new(with_server()), Arc::new(Passwords)], Issuer::new());
+    let access = Access::open(AccessConfig::default()).unwrap().with_providers(providers);
+    let info = info(&issuer.token("ed", "EdDSA"));
+    PUBLISHED.set(Some(r#"{"keys": []}"#.to_owned()));
+    assert!(matches!(access.login(&info).await, Decision::Refuse(Refusal::BadCredentials)));
+    PUBLISHED.set(Some(issuer.set()));
+    // The limit for wrong passwords uses the real clock.
+    tokio::time::sleep(Duration::from_secs(31)).await;
+    assert!(matches!(access.login(&info).await, Decision::Accept(..)));
+}
+
 #[tokio::test]
 async fn the_provider_with_the_key_of_a_token_decides() {
-    struct Passwords;
-    #[async_trait]
-    impl Provider for Passwords {
-        async fn login(&self, _: &ConnectInfo) -> Answer {
-            Answer::Refuse(Refusal::BadCredentials)
-        }
-    }
     async fn refusal(providers: [(Value, &str); 2], passwords_at: usize) -> Option<Refusal> {
         let [(first, _first_file), (second, _second_file)] = providers.map(|(options, secret)| jwt(options, secret));
         let mut providers: Vec<Arc<dyn Provider>> = vec![Arc::new(first), Arc::new(second)];
