@@ -228,7 +228,7 @@ conditions! {
             "this node accepts no clients, because a standby region is silent or too far behind",
         )
         .blocks(&[Ready, Connect, Publish, Will])
-        .remedy("If that region is not being promoted, `hermod region max-lag off` lets the cluster go on");
+        .remedy("If no other region is promoted or being promoted, `hermod region max-lag off` lets the cluster go on");
     Full "full" => row("connections", Warning, Local, "this node has reached its connection limit and refuses clients")
         .blocks(&[Ready])
         .remedy("Raise maxConnections and the limit of open files, or add a node")

@@ -384,8 +384,7 @@ fn lacks_lease(record: &Record, running: &Roster, regions: &[Region], limit: Dur
         |member: Member| (follows(member) || record.plan.members_of(active).any(|it| it == member)).then_some(());
     let standby = record.lease(grants).err()?.unwrap_or("its standby region");
     let cause = format!("it refuses all clients once {standby} has been silent or behind for {} s", limit.as_secs());
-    let to_do = format!("If {standby} is not being promoted, `hermod region max-lag off` lets the cluster go on");
-    Some(Condition::NoLease.because(cause).of(format!("region {active}")).remedies(vec![to_do]))
+    Some(Condition::NoLease.because(cause).of(format!("region {active}")))
 }
 
 #[cfg(test)]
