@@ -316,6 +316,19 @@ fn the_last_of_three_sites_recovers_although_a_switch_was_in_progress() -> io::R
     })
 }
 
+#[test]
+fn voting_sites_keep_serving_while_their_balancer_is_disabled() -> io::Result<()> {
+    let (net, scratch) = (Net::loopback(2), TempDir::new()?);
+    let mut cluster = with_one_standby(&net, scratch.path())?;
+    until_says(&cluster, 0, "balancer set ReplicaCntBalancer spreadVotersOver=region", true, "")?;
+    until_says(&cluster, 0, "balancer disable ReplicaCntBalancer", true, "")?;
+    // The restarted node has never had the balancer.
+    cluster.kill(1)?;
+    launch(&mut cluster, 1, "region=west")?;
+    wait_until("west serves", LIMIT, || Ok(cluster.unready(1).is_none()))?;
+    until_says(&cluster, 0, "region", true, "region west: voting")
+}
+
 /// Starts a node in east that forms a cluster by itself.
 fn with_one_node<'n>(net: &'n Net, directory: &Path) -> io::Result<Cluster<'n>> {
     let arguments = vec!["-DclusterConfig.labels=region=east".to_owned()];

@@ -11,6 +11,7 @@ use inbox_store::Division;
 use management::model::Balancer;
 use node_config::StoreConfig;
 use serde_json::{Map, Value};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use tokio::sync::{Notify, watch};
@@ -109,16 +110,27 @@ impl BalancerSettings {
         self.voters.load(Ordering::Relaxed)
     }
 
-    /// Gives all nodes in a landscape the `spreadVotersOver` that an operator has set for the cluster, if it is in
-    /// force. It decides whether there is a standby region, and the last report of a node may be older.
+    /// Gives all nodes in a landscape the `spreadVotersOver` that an operator has set for the cluster, if it is
+    /// valid. It decides whether there is a standby region, and the last report of a node may be older.
     pub(crate) fn apply_spreading(&self, landscape: &mut Landscape) {
         let Some(changed) = self.change(REPLICA_CNT).options.remove(ReplicaCnt::SPREAD_OVER) else { return };
-        let in_force = self.find(REPLICA_CNT).ok().filter(|balancer| balancer.is_enabled);
-        if let Some(label) = changed.as_str()
-            && in_force.is_some_and(|balancer| balancer.options.get(ReplicaCnt::SPREAD_OVER) == Some(&changed))
-        {
-            landscape.set_spread_label(label);
+        if let Some(label) = self.spread_label().filter(|label| changed == *label) {
+            landscape.set_spread_label(&label);
         }
+    }
+
+    /// Adds `spreadVotersOver` to the options that the enabled balancers report. Disabling its balancer leaves the
+    /// voters where they are, so their sites must keep serving clients.
+    pub(crate) fn with_spreading(&self, mut reported: BTreeMap<String, String>) -> BTreeMap<String, String> {
+        let key = format!("{REPLICA_CNT}.{}", ReplicaCnt::SPREAD_OVER);
+        if !reported.contains_key(&key) {
+            reported.extend(self.spread_label().map(|label| (key, label)));
+        }
+        reported
+    }
+
+    fn spread_label(&self) -> Option<String> {
+        Some(self.find(REPLICA_CNT).ok()?.options.get(ReplicaCnt::SPREAD_OVER)?.as_str()?.to_owned())
     }
 
     fn change(&self, name: &str) -> BalancerChange {
@@ -277,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn a_changed_label_for_spreading_counts_only_while_it_is_in_force() {
+    fn a_changed_label_for_spreading_counts_if_it_is_valid_even_while_its_balancer_is_disabled() {
         let label = |enabled, options| {
             let run = NodeRun { node: NodeId(1), incarnation: Incarnation(1) };
             let mut landscape = Landscape::alone(run, "inbox", Vec::new());
@@ -287,7 +299,7 @@ mod tests {
         assert_eq!(label(None, json!({ "spreadVotersOver": "region" })).as_deref(), Some("region"));
         assert_eq!(label(None, json!({ "spreadVotersOver": "" })).as_deref(), Some(""));
         assert_eq!(label(None, json!({ "votersPerRange": 5 })), None);
-        assert_eq!(label(Some(false), json!({ "spreadVotersOver": "region" })), None);
+        assert_eq!(label(Some(false), json!({ "spreadVotersOver": "region" })).as_deref(), Some("region"));
         assert_eq!(label(None, json!({ "spreadVotersOver": "region", "votersPerRange": "many" })), None);
     }
 

@@ -48,11 +48,12 @@ impl Control {
         let (term, replicas) = (self.host.term(), self.host.replicas(self.store));
         // Nor with a newer format, which this node may have written in another history.
         log_format::publish(&self.cluster, &self.host);
+        let options = self.balancing.controller.lock().settings();
         let facts = [
             (facts::replicas_key(self.store), facts::in_term(term, facts::encode_replicas(&replicas))),
             (facts::working_key(self.store), facts::encode_working(&replicas)),
             (facts::troubles_key(self.store), facts::encode_pairs(self.troubles())),
-            (facts::settings_key(self.store), facts::encode_pairs(self.balancing.controller.lock().settings())),
+            (facts::settings_key(self.store), facts::encode_pairs(self.settings.with_spreading(options))),
             (facts::voters_key(self.store), facts::encode_voters(self.settings.voters())),
         ];
         for ((key, value), known) in facts.into_iter().zip(&mut published.facts) {
