@@ -317,6 +317,27 @@ fn the_last_of_three_sites_recovers_although_a_switch_was_in_progress() -> io::R
 }
 
 #[test]
+fn a_switch_is_refused_if_it_would_lock_a_tenant_out_or_never_end() -> io::Result<()> {
+    let (net, scratch) = (Net::loopback(2), TempDir::new()?);
+    let mut cluster = with_one_standby(&net, scratch.path())?;
+    cluster.kill(1)?;
+    launch(&mut cluster, 1, "{region: west, group: blue}")?;
+    until_says(&cluster, 1, "status", true, " s behind")?;
+    let refuses = |wanted: &str| {
+        wait_until("the refusal names its cause", LIMIT, || {
+            let (status, why) = cluster.ask(0, "POST /api/v1/regions/west/switch", "")?;
+            assert_eq!(status, 409, "{why}");
+            Ok(why.contains(wanted))
+        })
+    };
+    until_says(&cluster, 0, "tenant set acme NodeGroup=blue", true, "")?;
+    until_says(&cluster, 0, "status", false, "tenants with this NodeGroup can't connect")?;
+    refuses("no node of the region west would accept the clients of the tenants without a group")?;
+    until_says(&cluster, 0, "balancer set ReplicaCntBalancer spreadVotersOver=region --store inbox", true, "")?;
+    refuses("only some stores have spreadVotersOver=region")
+}
+
+#[test]
 fn voting_sites_keep_serving_while_their_balancer_is_disabled() -> io::Result<()> {
     let (net, scratch) = (Net::loopback(2), TempDir::new()?);
     let mut cluster = with_one_standby(&net, scratch.path())?;

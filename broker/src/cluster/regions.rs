@@ -218,6 +218,17 @@ impl Status {
         lacking.map(|(node, _)| self.shown(node)).collect()
     }
 
+    /// Returns whether `spreadVotersOver=region` lets the other regions vote in some stores, but not in all.
+    pub(crate) fn spreads_only_some_stores(&self) -> bool {
+        let spreads = self.controls.iter().map(|control| control.landscape().spread_label() == Some(REGION));
+        spreads.collect::<BTreeSet<_>>().len() > 1
+    }
+
+    /// Returns the value of a label for each node of a region that runs and is not drained.
+    pub(crate) fn labels_in(&self, region: &str, label: &str) -> Vec<Option<String>> {
+        self.running_in(region).filter(|node| !node.draining).map(|mut node| node.labels.remove(label)).collect()
+    }
+
     /// Returns whether each running node of a region is drained or being stopped.
     pub(crate) fn is_drained(&self, region: &str) -> bool {
         self.running_in(region).all(|node| node.draining)

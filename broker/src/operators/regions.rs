@@ -9,6 +9,7 @@ use crate::services::errors::not_agreed;
 use crate::services::standby::{self, Site};
 use base_kv_api::balance::{REGION, RegionState};
 use base_region::Change;
+use hermod_data_path::tenants::groups::{self, Groups};
 use management::AskError;
 use management::model::{Region, Regions};
 use management::words::{list, shell};
@@ -111,7 +112,7 @@ impl Nodes {
             return Err(AskError::conflict(why));
         }
         if let Some(name) = &name {
-            check_target(status, find(&regions, name)?)?;
+            check_target(status, &self.node.tenants.groups.load(), find(&regions, name)?)?;
         }
         if uses_setting(status) {
             let active = |name| Active { name, max_lag_seconds: regions.max_lag_seconds, ..Active::default() };
@@ -178,7 +179,7 @@ fn check_limit(Regions { regions, .. }: &Regions, seconds: u64) -> Result<(), As
 }
 
 /// Refuses a switch that would leave nodes without a region, or that would let the clients wait or refuse them.
-fn check_target(status: &Status, target: &Region) -> Result<(), AskError> {
+fn check_target(status: &Status, groups: &Groups, target: &Region) -> Result<(), AskError> {
     let lacking = status.without_region();
     if !lacking.is_empty() {
         let why = format!("these nodes lack the label {REGION}: {}; set it in clusterConfig.labels", list(&lacking));
@@ -196,7 +197,20 @@ fn check_target(status: &Status, target: &Region) -> Result<(), AskError> {
             target.name
         )));
     }
-    if target.state == RegionState::Standby.name() { check_follows(target) } else { Ok(()) }
+    if status.spreads_only_some_stores() {
+        let why =
+            "only some stores have spreadVotersOver=region, so the switch could never end; set it for all or none";
+        return Err(AskError::conflict(why));
+    }
+    if target.state != RegionState::Standby.name() {
+        return Ok(());
+    }
+    if let Some(tenants) = groups.unserved_by(&status.labels_in(&target.name, groups::LABEL)) {
+        let why =
+            format!("no node of the region {} would accept the clients of {tenants}; start one first", target.name);
+        return Err(AskError::conflict(why));
+    }
+    check_follows(target)
 }
 
 /// Refuses a standby region that lacks replicas or lags.

@@ -387,7 +387,8 @@ impl TenantSettings {
             }
         }
         let of_default = (!named.is_empty()).then(|| self.node.tenants.default.settings().node_group.clone());
-        for needed in named.iter().cloned().map(Some).chain(of_default) {
+        groups.needed = named.iter().cloned().map(Some).chain(of_default).collect();
+        for needed in groups.needed.clone() {
             match accepting.get(&needed).map(Vec::as_slice) {
                 None => drop(groups.unserved.insert(needed)),
                 Some(&[only]) => drop(groups.last.insert(only, needed)),

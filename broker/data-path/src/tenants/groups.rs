@@ -19,20 +19,30 @@ pub struct Groups {
     pub strangers: BTreeSet<NodeId>,
     /// Client addresses of the other nodes that accept clients, by group.
     pub addresses: BTreeMap<Option<String>, Vec<ByteString>>,
+    /// Groups that tenants need. Empty if no tenant names one.
+    pub needed: BTreeSet<Option<String>>,
     /// Groups that tenants need, and in which no node accepts clients.
     pub unserved: BTreeSet<Option<String>>,
     /// Nodes that alone accept the clients of a group that tenants need.
     pub last: BTreeMap<NodeId, Option<String>>,
 }
 
+fn tenants_of(group: Option<&str>) -> String {
+    group.map_or_else(|| "the tenants without a group".to_owned(), |it| format!("the tenants of the group {it:?}"))
+}
+
 impl Groups {
     /// Returns why some clients would have no node if this one stopped.
     pub fn lack_node_without(&self, node: NodeId) -> Option<String> {
-        let tenants = match self.last.get(&node)? {
-            Some(group) => format!("the tenants of the group {group:?}"),
-            None => "the tenants without a group".to_owned(),
-        };
+        let tenants = tenants_of(self.last.get(&node)?.as_deref());
         Some(format!("no other node accepts the clients of {tenants}; start one first"))
+    }
+
+    /// Describes tenants that have a node now, but none among the nodes with these values of [`LABEL`].
+    pub fn unserved_by(&self, labels: &[Option<String>]) -> Option<String> {
+        let groups: BTreeSet<_> = labels.iter().map(|it| if self.needed.contains(it) { it } else { &None }).collect();
+        let lacking = self.needed.difference(&self.unserved).find(|group| !groups.contains(group))?;
+        Some(tenants_of(lacking.as_deref()))
     }
 
     /// Returns the alarm for operators if the clients of a tenant have no node.
