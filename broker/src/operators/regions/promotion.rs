@@ -90,9 +90,7 @@ impl Nodes {
         let mut promotion = Promotion { last_change_millis: self.metadata.last_change(), ..Promotion::default() };
         if self.has_to_begin(status, name)? {
             let outcome = match agent.pre_vote(&site, name).await {
-                Ok(copy) if is_dry_run => {
-                    return Ok(Promotion { complete_before_millis: copy.complete_before, ..promotion });
-                }
+                Ok(copy) if is_dry_run => return Ok(with_recovery_point(promotion, copy.complete_before)),
                 // The answers may show that another node has begun the promotion.
                 Ok(copy) if !self.has_to_begin(status, name)? || is_futile(status, name, &copy) => Ok(()),
                 Ok(_) => {
@@ -113,14 +111,10 @@ impl Nodes {
                 outcome => outcome.map_err(|error| not_begun(name, error))?,
             }
         }
-        promotion.complete_before_millis = status.active_region.get().and_then(|it| it.complete_before_millis);
-        // Changes that were pending have been committed since, but the lost ones are older.
-        let last_kept = |last: u64| promotion.complete_before_millis.map_or(last, |before| before.min(last));
-        promotion.last_change_millis = promotion.last_change_millis.map(last_kept);
         if !is_dry_run {
             promotion.obstacles.extend(obstacles(status, name));
         }
-        Ok(promotion)
+        Ok(with_recovery_point(promotion, status.active_region.get().and_then(|it| it.complete_before_millis)))
     }
 
     /// Returns whether a promotion of the region needs a new term, or has begun already.
@@ -165,6 +159,13 @@ impl Nodes {
         };
         frozen.map(survey).collect()
     }
+}
+
+/// Sets the recovery point, after which no change is sure to survive. This node's last change can be later: it may have
+/// been pending and committed since, or the node may be in another region that lags less.
+fn with_recovery_point(promotion: Promotion, complete_before_millis: Option<u64>) -> Promotion {
+    let last_kept = |last: u64| complete_before_millis.map_or(last, |before| before.min(last));
+    Promotion { last_change_millis: promotion.last_change_millis.map(last_kept), complete_before_millis, ..promotion }
 }
 
 /// Returns whether a new term would only begin the wait again, because one of its sources fails already.
