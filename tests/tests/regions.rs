@@ -198,6 +198,15 @@ fn a_minority_of_the_old_region_cannot_promote_itself_during_the_promotion_of_th
     Ok(())
 }
 
+#[test]
+fn the_status_names_a_way_out_if_a_region_is_lost_during_its_promotion() -> io::Result<()> {
+    let (net, scratch) = (Net::loopback(3), TempDir::new()?);
+    let mut cluster = with_limited_lag(&net, scratch.path())?;
+    begin_endless_promotion(&mut cluster)?;
+    cluster.kill(2)?;
+    until_says(&cluster, 0, "status", false, "If they are gone for good, run `hermod region promote` for a region")
+}
+
 /// Lets the promotion of west wait for a lease of an hour. Of east, only the first node runs, and knows of it.
 fn begin_endless_promotion(cluster: &mut Cluster<'_>) -> io::Result<()> {
     until_says(cluster, 0, "region max-lag 1h", true, "")?;

@@ -303,6 +303,10 @@ impl Status {
     pub(super) fn promotion(&self) -> Option<Alarm> {
         let Active { name, is_promoting, .. } = self.active_region.get()?;
         let to_do = match self.active_region.has_record() {
+            true if self.running_in(&name).next().is_none() => format!(
+                "No node of {name} answers. Start them. If they are gone for good, run `hermod region promote` for a region \
+                 that runs"
+            ),
             true => format!("It completes by itself. `hermod region promote {}` shows what it waits for", shell(&name)),
             false => format!("If `hermod region promote {}` has ended, repeat it", shell(&name)),
         };
