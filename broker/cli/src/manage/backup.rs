@@ -23,8 +23,8 @@ use std::path::{Path, PathBuf};
 /// Back up a running cluster to a file
 ///
 /// A backup contains all sessions (with their subscriptions and queued messages), streams, retained messages, users,
-/// API tokens and all other settings made at runtime. Use `hermod restore` to load it into an empty cluster, or part of
-/// it into a cluster that has data.
+/// API tokens and all other settings made at runtime, except those of `hermod region`. Use `hermod restore` to load it
+/// into an empty cluster, or part of it into a cluster that has data.
 ///
 /// Because the file contains messages, bridge passwords, and password and token hashes, only its owner can read it.
 #[derive(Args, Debug)]
