@@ -217,7 +217,10 @@ fn import(
             ));
         }
         for stream in part.streams.into_iter().filter(|stream| streams.insert(stream.clone())) {
-            output::note(format_args!("archived stream messages go to the stream {stream}"));
+            output::note(format_args!(
+                "archived stream messages go to the stream {stream}, which captures no new ones; if the original stream is \
+                 lost, recreate it with `hermod stream create`"
+            ));
         }
         match part.next {
             Some(next) if !part.wills_follow => after = next,
