@@ -303,7 +303,7 @@ fn lost_changes(store: &str, lost_at_most: Option<u64>, last_change_millis: Opti
 
 fn render_reports(Recoveries { recoveries }: &Recoveries) -> String {
     if recoveries.is_empty() {
-        return "this node has not recovered any range\n".to_owned();
+        return "this node has not recovered any range; other nodes may have reports of their own\n".to_owned();
     }
     recoveries.iter().map(render_report).collect::<String>() + START_FIRST
 }

@@ -361,7 +361,7 @@ conditions! {
 
     RegionState "region_state" => row("region", Note, Cluster, "the cluster has an active region");
     Recovered "recovered" => row("recovery", Note, Cluster, "a range was recovered within the last day")
-        .remedy("`hermod recover --report` says what may be missing");
+        .remedy("`hermod recover --report` says what may be missing. Run it on each node: only the surviving one has a range's report");
     TwoVoters "two_voters" => row("cluster", Note, Cluster, "each of the two nodes needs the other one to store messages")
         .remedy("Before you remove a node for good, run `hermod balancer set ReplicaCntBalancer votersPerRange=1`");
     Placement "placement" => row("store", Note, Cluster, "the placement of replicas is about to change, or waits");
