@@ -93,6 +93,7 @@ fn row(health: &Health, member: &Member, figures: Option<&NodeFigures>) -> NodeR
             _ if is_drained && is_empty => ("asleep", "Drained"),
             _ if is_drained => ("wait", "Draining"),
             "alive" if !serves(health, "dist") => ("warn", "No quorum"),
+            "alive" if member.takes_no_clients.as_deref() == Some("standby") => ("ok", "Standby"),
             "alive" => ("ok", "Up"),
             "suspect" => ("warn", "Not responding"),
             "left" => ("asleep", "Stopped"),
@@ -288,6 +289,16 @@ fn activity(all: &Balancers, health: &Health, now_millis: u64) -> &'static str {
 mod tests {
     use super::*;
     use crate::model::Range;
+
+    #[test]
+    fn a_standby_node_is_shown_as_such() {
+        let range = Range { store: "dist".into(), is_available: true, ..Range::default() };
+        let health = Health { ranges: vec![range], ..Health::default() };
+        let state = |takes_no_clients| {
+            row(&health, &Member { state: "alive".into(), takes_no_clients, ..Member::default() }, None).state.1
+        };
+        assert_eq!([None, Some("standby".to_owned())].map(state), ["Up", "Standby"]);
+    }
 
     #[test]
     fn balancers_are_not_idle_while_their_changes_are_refused_or_impossible() {
