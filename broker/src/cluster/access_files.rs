@@ -7,7 +7,8 @@ use super::known_nodes::{KnownNode, KnownNodes};
 use super::status::Status;
 use base_cluster::{Cluster, Facts, Members};
 use base_rpc::{PeerStatus, Reach};
-use base_types::NodeId;
+use base_types::{NodeId, NodeRun};
+use bytes::Bytes;
 use futures_util::future::join_all;
 use management::Condition;
 use management::model::Alarm;
@@ -106,13 +107,21 @@ async fn keep_comparing(status: &Status, access: &Access, stop: &CancellationTok
             access.compare_with(&setups.collect::<Vec<_>>(), &all.1);
             compared = all;
         }
+        // Most changes of the gossip values are reports about replicas, which arrive many times per second.
+        let seen = listener_facts(&facts_now);
+        let are_others = async { facts.wait_for(|facts| listener_facts(facts) != seen).await.map(drop) };
         tokio::select! {
             () = stop.cancelled() => return,
             () = tokio::time::sleep(LOOK_AGAIN) => {}
-            changed = facts.changed() => if changed.is_err() { return },
+            changed = are_others => if changed.is_err() { return },
             changed = members.changed() => if changed.is_err() { return },
         }
     }
+}
+
+/// Returns the gossip values from which the comparison follows.
+fn listener_facts(facts: &Facts) -> Vec<(NodeRun, [Option<Bytes>; 2])> {
+    facts.iter().map(|node| (node.run(), [KEY, ABSENT_KEY].map(|key| node.get(key).cloned()))).collect()
 }
 
 fn is_live(members: &Members, node: NodeId) -> bool {
