@@ -22,7 +22,7 @@ struct Args {
     /// Puts this fault into the code on purpose, and succeeds if a simulation finds it.
     #[arg(long, alias = "plant")]
     mutant: Option<Mutant>,
-    /// Puts each known fault into the code, one after another, and succeeds if the simulations find all of them.
+    /// Puts each known fault into the code in simulations of its own, and succeeds if the simulations find all of them.
     #[arg(long, alias = "plants")]
     mutants: bool,
     /// Injects random faults for some seconds, instead of a scenario that can lead to recoveries from a lost
@@ -80,23 +80,35 @@ fn main() -> ExitCode {
         let lines = tracing_subscriber::fmt::layer().with_writer(std::io::stderr);
         tracing_subscriber::registry().with(lines).with(levels).init();
     }
-    let mutants: Vec<Option<Mutant>> = match args.mutant {
-        _ if args.mutants => Mutant::ALL.into_iter().map(Some).collect(),
-        mutant => vec![mutant],
-    };
-    let bad = mutants.into_iter().filter(|mutant| !campaign(&args, *mutant)).count();
-    if bad == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    let has_passed = if args.mutants { find_mutants(&args) } else { campaign(&args, args.mutant, args.threads) };
+    if has_passed { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}
+
+/// Returns whether all mutants are found. Each has one thread, so that no simulation goes on after its mutant is found.
+fn find_mutants(args: &Args) -> bool {
+    let (mutants, missed) = (Mutex::new(Mutant::ALL.into_iter().rev()), AtomicU64::new(0));
+    let next = || mutants.lock().unwrap_or_else(PoisonError::into_inner).next();
+    std::thread::scope(|scope| {
+        for _ in 0..args.threads.max(1) {
+            scope.spawn(|| {
+                while let Some(mutant) = next() {
+                    missed.fetch_add((!campaign(args, Some(mutant), 1)).into(), Ordering::Relaxed);
+                }
+            });
+        }
+    });
+    missed.into_inner() == 0
 }
 
 /// Simulates all seeds. Returns true if no invariant was violated, or if the fault that was put into the code was
 /// found.
-fn campaign(args: &Args, mutant: Option<Mutant>) -> bool {
+fn campaign(args: &Args, mutant: Option<Mutant>, threads: u64) -> bool {
     let (next, bad, began) = (AtomicU64::new(args.seed), AtomicU64::new(0), Instant::now());
     let end = args.seed + args.seeds;
     let ran = AtomicU64::new(0);
     let worst = Mutex::new(Vec::new());
     std::thread::scope(|scope| {
-        for _ in 0..args.threads.clamp(1, args.seeds.max(1)) {
+        for _ in 0..threads.clamp(1, args.seeds.max(1)) {
             scope.spawn(|| {
                 loop {
                     let seed = next.fetch_add(1, Ordering::Relaxed);
