@@ -489,6 +489,22 @@ fn with_one_standby<'n>(net: &'n Net, directory: &Path) -> io::Result<Cluster<'n
     Ok(cluster)
 }
 
+#[test]
+fn the_old_region_reports_a_lost_deletion_although_the_tenants_name_was_reused() -> io::Result<()> {
+    let (net, scratch) = (Net::loopback(2), TempDir::new()?);
+    let mut cluster = with_one_standby(&net, scratch.path())?;
+    until_says(&cluster, 0, "user add old --tenant acme --generate", true, "")?;
+    until_says(&cluster, 1, "user list --tenant acme", true, "old")?;
+    cluster.kill(1)?;
+    until_says(&cluster, 0, "tenant delete acme --yes", true, "")?;
+    until_says(&cluster, 0, "tenant unset acme Enabled", true, "")?;
+    cluster.kill(0)?;
+    launch(&mut cluster, 1, "region=west")?;
+    until_says(&cluster, 1, "region promote west --yes", true, "west is the active region now")?;
+    launch(&mut cluster, 0, "region=east")?;
+    until_says(&cluster, 0, "events", true, "deleted tenants that are back (delete them first): ")
+}
+
 /// Kills west, wipes east, and lets it form a new cluster with a retained message.
 fn rebuild_east(cluster: &mut Cluster<'_>) -> io::Result<()> {
     cluster.kill(1)?;

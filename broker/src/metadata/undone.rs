@@ -2,6 +2,7 @@
 
 use super::enabled::{ENABLED, disables};
 use super::{CHECK_INTERVAL, Metadata, STORE};
+use crate::services::deleted_data::is_record;
 use base_kv_api::recovery::{Archive, Fork};
 use base_kv_api::{KvError, ReplicaId};
 use base_types::TenantId;
@@ -33,7 +34,10 @@ impl Findings {
     fn add(&mut self, Undone { key, archived, current }: &Undone) {
         let rows = key.table.rows_name();
         let (kind, name) = match (key.table, archived.as_deref(), current) {
-            // The deletion of a tenant also disables it.
+            // Sorts first: until this is repeated, a later tenant with the name would get the deleted one's data.
+            (Table::Deletions, Some(_), _) if is_record(key) => {
+                ("deleted tenants that are back (delete them first)".to_owned(), format!("{:?}", key.tenant.as_str()))
+            }
             (Table::Deletions, ..) => return,
             (Table::Settings, Some(value), _) if key.name == ENABLED && disables(value) => {
                 ("re-enabled tenants".to_owned(), format!("{:?}", key.tenant.as_str()))
