@@ -78,7 +78,7 @@ impl Step {
 
     /// Returns whether the nodes need a listener that trusts several CAs.
     pub(super) fn needs_authorities(&self) -> bool {
-        self.get("by") == "certificate"
+        matches!(self.get("by"), "certificate" | "local-ca")
     }
 
     /// Returns whether the nodes must accept JWTs that name a tenant.
@@ -300,7 +300,7 @@ pub(super) static KINDS: &[Kind] = &[
         "deny-will",
         Access,
         denied_wills::play,
-        &[("by", &["rules", "disconnect", "ban", "listener", "certificate", "gateway", "deletion"])],
+        &[("by", &["rules", "disconnect", "ban", "listener", "certificate", "gateway", "deletion", "local-ca"])],
     ),
     action("remove-worker", Access, revocations::remove_worker, &[("by", &["user", "session-end"])]),
     action(

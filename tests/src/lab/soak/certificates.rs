@@ -2,7 +2,7 @@
 //! Also checks that no certificate admits a client with another user's JWT.
 
 use super::access::SPREADS;
-use super::denied_wills::{FOR_EVER, USERS, end_listed_sessions, with_will};
+use super::denied_wills::{FOR_EVER, USERS, end_listed_sessions, restart_with, with_will};
 use super::names::{JWT_SECRET, handshake, sign};
 use super::site::{Site, TIMEOUT};
 use crate::lab::findings::Breach;
@@ -59,7 +59,9 @@ fn list(issuer: &Party, revoked: Option<u64>) -> Result<String, rcgen::Error> {
 
 /// Writes a root, a certificate for the nodes, and two nested CAs and a certificate for each of the [`USERS`].
 pub(super) fn write_files(directory: &Path) -> Result<(), Failure> {
-    let authority = |name: &str, serial| params(name, serial, IsCa::Ca(BasicConstraints::Unconstrained));
+    let owner = directory.file_name().unwrap_or_default().display();
+    let authority =
+        |name: &str, serial| params(&format!("{name} in {owner}"), serial, IsCa::Ca(BasicConstraints::Unconstrained));
     let certify = |name: &str, issuer: &Party| -> Result<(), Failure> {
         let key = KeyPair::generate()?;
         let certificate = params(name, 2, IsCa::ExplicitNoCa)?.signed_by(&key, issuer)?;
@@ -122,27 +124,46 @@ fn client_config(directory: &Path, user: &str) -> Result<Arc<ClientConfig>, Fail
     Ok(Arc::new(tls_client(roots)?.with_client_auth_cert(vec![certificate], key)?))
 }
 
+/// Revokes a CA that all nodes trust.
 pub(super) fn revoke(site: &mut Site<'_>) -> io::Result<()> {
-    let directory = site.cluster.directory().to_owned();
-    let [removed, kept] = USERS.map(|user| client_config(&directory, user).map_err(io::Error::other));
+    let (directory, node) = (site.cluster.directory().to_owned(), site.draw_working()?);
+    revoke_at(site, &directory, node, &site.members.clone())
+}
+
+/// Revokes a CA that only one node trusts. The others have a listener with the same name, and must ask that node.
+pub(super) fn revoke_at_one_node(site: &mut Site<'_>) -> io::Result<()> {
+    let (shared, node, arguments) = (site.cluster.directory().to_owned(), site.draw_working()?, site.arguments.clone());
+    let own = shared.join(site.fresh_name());
+    fs::create_dir(&own)?;
+    fs::copy(shared.join("jwt.secret"), own.join("jwt.secret"))?;
+    write_files(&own).map_err(io::Error::other)?;
+    let replaced = listener_arguments(&shared);
+    let kept = arguments.iter().filter(|it| !replaced.contains(it)).cloned();
+    restart_with(site, node, kept.chain(listener_arguments(&own)).collect())?;
+    revoke_at(site, &own, node, &[node])?;
+    restart_with(site, node, arguments)
+}
+
+/// Leaves wills at `node`, and revokes a CA in the files of `directory`, which all `nodes` use.
+fn revoke_at(site: &mut Site<'_>, directory: &Path, node: usize, nodes: &[usize]) -> io::Result<()> {
+    let [removed, kept] = USERS.map(|user| client_config(directory, user).map_err(io::Error::other));
     let (removed, kept) = (removed?, kept?);
     let at = |site: &Site<'_>, node| SocketAddr::new(site.cluster.mqtt(node).ip(), PORT);
     let connect = |at, config, connect: &Connect<'_>| Client::over(handshake(at, config)?, connect);
     let admits = |at, config| connect(at, config, &Connect::clean(Level::V5, "")).and_then(Client::disconnect).is_ok();
     // A refusal proves nothing unless the other device is admitted.
     let differs = |site: &Site<'_>, is_admitted: bool| {
-        let mut addresses = site.members.iter().map(|node| at(site, *node));
+        let mut addresses = nodes.iter().map(|node| at(site, *node));
         addresses.find(|at| admits(*at, &removed) != is_admitted || !admits(*at, &kept))
     };
     site.until(TIMEOUT, |site| Ok(differs(site, true).map(|at| format!("{at} refuses a valid certificate"))))?;
-    let node = site.draw_working()?;
     borrow_jwt(site, node, &kept)?;
     for (user, config) in USERS.into_iter().zip([&removed, &kept]) {
         drop(connect(at(site, node), config, &with_will(user, &format!("last/{user}"), FOR_EVER))?);
     }
     let mut connected = connect(at(site, node), &removed, &Connect::clean(Level::V5, "certified"))?;
 
-    use_lists(&directory, "revoking.crl")?;
+    use_lists(directory, "revoking.crl")?;
     site.require(Breach::Access, TIMEOUT, |site| {
         Ok(differs(site, false).map(|at| format!("{at} does not tell a revoked CA from a valid one")))
     })?;
@@ -150,7 +171,7 @@ pub(super) fn revoke(site: &mut Site<'_>) -> io::Result<()> {
         Ok(connected.drain().is_ok().then(|| "a client of a revoked CA is still connected".to_owned()))
     })?;
     end_listed_sessions(site)?;
-    use_lists(&directory, "lenient.crl")
+    use_lists(directory, "lenient.crl")
 }
 
 /// Logs in with the JWT of another user. It has the wrong signature for the provider before `certificate`.

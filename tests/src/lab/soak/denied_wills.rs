@@ -32,6 +32,7 @@ pub(super) fn play(site: &mut Site<'_>) -> io::Result<()> {
         "listener" => site.without_fault(deny_at_listener),
         "gateway" => site.without_fault(deny_at_gateway),
         "certificate" => site.without_fault(super::certificates::revoke),
+        "local-ca" => site.without_fault(super::certificates::revoke_at_one_node),
         "deletion" => site.without_fault(delete_tenant),
         _ => site.without_fault(deny_in_tenant),
     }
@@ -158,20 +159,22 @@ fn deny_at_listener(site: &mut Site<'_>) -> io::Result<()> {
 fn deny_at_gateway(site: &mut Site<'_>) -> io::Result<()> {
     let (node, directory, arguments) =
         (site.draw_working()?, site.cluster.directory().to_owned(), site.arguments.clone());
-    let restart = |site: &mut Site<'_>, arguments| {
-        site.stop(&[node])?;
-        site.arguments = arguments;
-        site.launch(node)?;
-        site.until_healthy()
-    };
     write_files(&directory, GATEWAY.0, &USERS, ALLOW_ALL)?;
-    restart(site, [arguments.clone(), arguments_for(&[GATEWAY], &directory)].concat())?;
+    restart_with(site, node, [arguments.clone(), arguments_for(&[GATEWAY], &directory)].concat())?;
     leave_wills_and_revoke(site, GATEWAY, node, &[node])?;
     let mut watcher = Client::connect(site.cluster.mqtt(node), &Connect::clean(Level::V5, "watcher-of-wills"))?;
     subscribe(&mut watcher, "last/#")?;
     USERS.into_iter().try_for_each(|user| site.insist(&["client", user, "--end-session", "--yes"]))?;
     check_first(site, watcher, true)?;
-    restart(site, arguments)
+    restart_with(site, node, arguments)
+}
+
+/// Restarts a node with other arguments, which later starts of any node get too.
+pub(super) fn restart_with(site: &mut Site<'_>, node: usize, arguments: Vec<String>) -> io::Result<()> {
+    site.stop(&[node])?;
+    site.arguments = arguments;
+    site.launch(node)?;
+    site.until_healthy()
 }
 
 /// Leaves a waiting will of each user at a listener of `node`. Then revokes the first user's access there, and waits
