@@ -169,8 +169,12 @@ fn a_promotion_begins_again_without_a_silent_source_only_after_its_eviction() ->
         Ok(answer.contains(r#""obstacles":["the old region may serve"#))
     };
     wait_until("the ranges are copied", LIMIT, || is_waiting(&cluster, 2))?;
-    assert!(is_waiting(&cluster, 2)?);
-    assert_eq!(fs::read_to_string(cluster.log(2))?.matches("the promotion of the region \"west\"").count(), 1);
+    // An attempt that the other nodes don't confirm in time is audited too, so there can be more than one line.
+    let audited =
+        || fs::read_to_string(cluster.log(2)).map(|it| it.matches("began the promotion of the region").count());
+    let before = audited()?;
+    assert!(is_waiting(&cluster, 2)? && before > 0);
+    assert_eq!(audited()?, before, "a repeated request was audited");
     let has_copied =
         |node: &usize| fs::read_to_string(cluster.log(*node)).is_ok_and(|it| it.contains("rangeRecovered"));
     let source = (2..5).find(has_copied).ok_or_else(|| io::Error::other("no node has copied a range"))?;
@@ -378,6 +382,19 @@ fn a_switch_right_after_the_first_start_lasts() -> io::Result<()> {
     wait_until("the node serves", LIMIT, || Ok(cluster.unready(0).is_none()))?;
     assert_eq!(cluster.json(0, "/api/v1/regions")?["active"], "east");
     Ok(())
+}
+
+#[test]
+fn a_cluster_whose_nodes_were_all_relabelled_needs_a_switch_and_no_promotion() -> io::Result<()> {
+    let (net, scratch) = (Net::loopback(2), TempDir::new()?);
+    let mut cluster = with_one_node(&net, scratch.path())?;
+    until_says(&cluster, 0, "region switch east", true, "region east: active")?;
+    cluster.kill(0)?;
+    cluster.change_arguments(vec!["-DclusterConfig.labels=region=west".to_owned()]);
+    cluster.launch_with_seeds(0, &[0])?;
+    until_says(&cluster, 0, "status", false, "or run `hermod region switch west`")?;
+    until_says(&cluster, 0, "region promote west --yes", false, "all ranges have a quorum without east")?;
+    until_says(&cluster, 0, "region switch west", true, "region west: active")
 }
 
 #[test]
