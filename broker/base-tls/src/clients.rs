@@ -1,7 +1,7 @@
 //! Checks client certificates as OpenSSL does, where rustls is stricter or more lenient.
 
 use crate::authorities::Hierarchy;
-use crate::legacy::{Version1, parse};
+use crate::legacy::{Version1, check_validity, parse};
 use crate::limits::{Limits, ValidAt, parse_trusted};
 use crate::revocation::{ListExpiry, RevocationLists, Role};
 use rustls::client::danger::HandshakeSignatureValid;
@@ -42,6 +42,13 @@ impl fmt::Debug for BeyondLimits {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Display::fmt(self, out)
     }
+}
+
+/// Returns the CAs that a client has sent and that are valid at its handshake. Only these may be passed to
+/// [`TrustedClients::still_trusts`] later, or an expired certificate could stand in for its revoked successor.
+#[must_use]
+pub fn valid_at_handshake(sent: &[CertificateDer<'static>], now: UnixTime) -> Box<[CertificateDer<'static>]> {
+    sent.iter().filter(|der| parse(der).is_some_and(|it| check_validity(&it, now).is_ok())).cloned().collect()
 }
 
 /// Verifier of client certificates.
@@ -145,7 +152,7 @@ impl TrustedClients {
             && !self.still_trusts(certificate, intermediates, now)
     }
 
-    /// Returns whether a chain is valid, apart from the expiry of the certificates that the client has sent.
+    /// Returns whether a chain is valid, apart from the expiry of its certificates since the handshake.
     #[must_use]
     pub fn still_trusts(
         &self,
@@ -158,7 +165,7 @@ impl TrustedClients {
             now.min(UnixTime::since_unix_epoch(Duration::from_secs(u64::try_from(end.timestamp()).unwrap_or(0))))
         };
         let ends = intermediates.iter().filter_map(|der| Some(parse(der)?.validity().not_after));
-        let first_end = ends.filter(|end| *end >= own.not_before).fold(own.not_after, Ord::min);
+        let first_end = ends.fold(own.not_after, Ord::min);
         // A trusted CA may have expired since too, or may have been renewed after the end of a sent certificate.
         [ValidAt::all(at_latest(own.not_after)), ValidAt { sent: at_latest(first_end), trusted: now }]
             .into_iter()

@@ -14,7 +14,7 @@ mod revocation;
 mod servers;
 mod signatures;
 
-pub use clients::{ClientPolicy, DamagedAuthority, TrustedClients};
+pub use clients::{ClientPolicy, DamagedAuthority, TrustedClients, valid_at_handshake};
 pub use legacy::is_about_version_1;
 pub use own_chain::intermediates_of;
 pub use revocation::{ListExpiry, RevocationLists, UnusableList};

@@ -96,37 +96,45 @@ impl Pki {
 
     /// Returns a revocation list from one of the two authorities: 0 is trusted, 1 is not.
     fn revocations(&self, authority: usize, revoked: &[u64]) -> String {
-        let revoked = revoked.iter().map(|&serial| RevokedCertParams {
-            serial_number: serial.into(),
-            revocation_time: date_time_ymd(2020, 1, 1),
-            reason_code: None,
-            invalidity_date: None,
-        });
-        let list = CertificateRevocationListParams {
-            this_update: date_time_ymd(2020, 1, 1),
-            next_update: date_time_ymd(4000, 1, 1),
-            crl_number: 1.into(),
-            issuing_distribution_point: None,
-            revoked_certs: revoked.collect(),
-            key_identifier_method: KeyIdMethod::Sha256,
-        };
-        list.signed_by(&self.authorities[authority]).unwrap().pem().unwrap()
+        revocations_of(&self.authorities[authority], revoked)
     }
 
     fn client(&self, identity: Option<&(CertificateDer<'static>, KeyPair)>) -> TlsConnector {
+        self.client_with_chain(identity.map(|(certificate, key)| (vec![certificate.clone()], key)))
+    }
+
+    fn client_with_chain(&self, identity: Option<(Vec<CertificateDer<'static>>, &KeyPair)>) -> TlsConnector {
         let config = ClientConfig::builder_with_provider(base_tls::provider())
             .with_safe_default_protocol_versions()
             .unwrap()
             .with_root_certificates(Arc::clone(&self.roots));
         let config = match identity {
             None => config.with_no_client_auth(),
-            Some((certificate, key)) => {
+            Some((chain, key)) => {
                 let key = PrivateKeyDer::try_from(key.serialize_der()).unwrap();
-                config.with_client_auth_cert(vec![certificate.clone()], key).unwrap()
+                config.with_client_auth_cert(chain, key).unwrap()
             }
         };
         TlsConnector::from(Arc::new(config))
     }
+}
+
+fn revocations_of(issuer: &CertifiedIssuer<'_, KeyPair>, revoked: &[u64]) -> String {
+    let revoked = revoked.iter().map(|&serial| RevokedCertParams {
+        serial_number: serial.into(),
+        revocation_time: date_time_ymd(2020, 1, 1),
+        reason_code: None,
+        invalidity_date: None,
+    });
+    let list = CertificateRevocationListParams {
+        this_update: date_time_ymd(2020, 1, 1),
+        next_update: date_time_ymd(4000, 1, 1),
+        crl_number: 1.into(),
+        issuing_distribution_point: None,
+        revoked_certs: revoked.collect(),
+        key_identifier_method: KeyIdMethod::Sha256,
+    };
+    list.signed_by(issuer).unwrap().pem().unwrap()
 }
 
 fn load_tls(cert: &Path, key: &Path, trust: Option<&Path>, client_auth: ClientAuth) -> Result<Arc<Tls>, TlsError> {
@@ -503,6 +511,39 @@ mod tls {
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
         assert!(now() >= end, "the valid certificate was refused");
+    }
+
+    #[tokio::test]
+    async fn an_expired_ca_that_a_client_sends_does_not_stand_in_for_its_revoked_successor() {
+        let (pki, key) = (Pki::new(), KeyPair::generate().unwrap());
+        let factory = |serial: u64, until| {
+            let mut params = CertificateParams::new(Vec::new()).unwrap();
+            params.distinguished_name.push(DnType::CommonName, "factory");
+            params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+            (params.serial_number, params.not_after) = (Some(serial.into()), date_time_ymd(until, 1, 1));
+            let key = KeyPair::from_pem(&key.serialize_pem()).unwrap();
+            CertifiedIssuer::signed_by(params, key, &pki.authorities[0]).unwrap()
+        };
+        let (expired, current) = (factory(1, 2020), factory(2, 4000));
+        let device = CertificateParams::new(Vec::new()).unwrap().signed_by(&pki.client.1, &current).unwrap();
+        let crl = |revoked| pki.write("crl.pem", &(pki.revocations(0, revoked) + &revocations_of(&current, &[])));
+        let tls = Tls::load(TlsFiles {
+            cert_file: pki.file("cert.pem"),
+            key_file: pki.file("key.pem"),
+            trust_certs_file: Some(pki.file("trust.pem")),
+            crl_file: Some(crl(&[])),
+            client_auth: ClientAuth::Require,
+            legacy_certificates: false,
+        });
+        let tls = tls.unwrap();
+        let server = Server::new(Kind::Tls(Arc::clone(&tls)));
+        let chain = [device.der(), expired.der(), current.der()].map(Clone::clone).to_vec();
+        let (connector, stream) = (pki.client_with_chain(Some((chain, &pki.client.1))), server.connect().await);
+        let (_client, accepted) = tokio::join!(tls_client(&connector, stream), server.accept());
+        let peer = accepted.unwrap().1.tls.unwrap();
+        assert!(!peer.is_revoked());
+        crl(&[2]);
+        assert!(tls.reload(true).unwrap() && peer.is_revoked());
     }
 
     /// Completes a handshake with a client that also reads the ticket for resuming its session.

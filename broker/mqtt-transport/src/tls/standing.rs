@@ -1,7 +1,7 @@
 //! Tracks whether the certificate of a client is still trusted after the TLS files have changed.
 
 use super::Tls;
-use base_tls::TrustedClients;
+use base_tls::{TrustedClients, valid_at_handshake};
 use rustls::pki_types::{CertificateDer, UnixTime};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -17,7 +17,8 @@ pub(crate) struct Standing {
 
 impl Standing {
     pub(super) fn new(tls: &Arc<Tls>, intermediates: &[CertificateDer<'static>], generation: u64) -> Self {
-        Self { tls: Arc::clone(tls), intermediates: intermediates.into(), checked: AtomicU64::new(generation) }
+        let intermediates = valid_at_handshake(intermediates, UnixTime::now());
+        Self { tls: Arc::clone(tls), intermediates, checked: AtomicU64::new(generation) }
     }
 
     pub(crate) fn intermediates(&self) -> impl Iterator<Item = &[u8]> {
