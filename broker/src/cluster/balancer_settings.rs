@@ -3,7 +3,7 @@
 
 use super::balancer_changes::BalancerChange;
 use super::shared_settings::Entries;
-use base_kv_api::balance::Landscape;
+use base_kv_api::balance::{Landscape, REGION};
 use base_kv_balance::{BalancerError, BalancerSpec, Controller, ProgramSpec, Registry, ReplicaCnt, StoreSetup};
 use base_kv_program::Program;
 use hermod_data_path::sessions::SESSIONS;
@@ -57,6 +57,11 @@ pub(crate) enum BalancerChangeError {
          can't serve clients"
     )]
     Learners(&'static str),
+    /// The request would turn standby regions into voting ones or back, although no balancer moves the voters.
+    #[error(
+        "enable {0} first: spreadVotersOver=region changes which regions serve clients, and the voters must follow"
+    )]
+    Disabled(String),
 }
 
 impl BalancerSettings {
@@ -123,9 +128,7 @@ impl BalancerSettings {
     /// voters where they are, so their sites must keep serving clients.
     pub(crate) fn with_spreading(&self, mut reported: BTreeMap<String, String>) -> BTreeMap<String, String> {
         let key = format!("{REPLICA_CNT}.{}", ReplicaCnt::SPREAD_OVER);
-        if !reported.contains_key(&key) {
-            reported.extend(self.spread_label().map(|label| (key, label)));
-        }
+        reported.entry(key).or_insert_with(|| self.spread_label().unwrap_or_default());
         reported
     }
 
@@ -234,9 +237,14 @@ impl BalancerSettings {
         if self.limits_needed_learners(&listed.name, options) {
             return Err(BalancerChangeError::Learners(self.store));
         }
-        let mut all = listed.options;
+        let spreads =
+            |options: &Map<String, Value>| options.get(ReplicaCnt::SPREAD_OVER).is_some_and(|it| it == REGION);
+        let mut all = listed.options.clone();
         all.extend(options.clone());
         all.retain(|_, value| !value.is_null());
+        if !listed.is_enabled && enabled.is_none() && spreads(&all) != spreads(&listed.options) {
+            return Err(BalancerChangeError::Disabled(listed.name));
+        }
         if listed.program.is_none() {
             self.check(&listed.name, &all)?;
         }
@@ -301,6 +309,21 @@ mod tests {
         assert_eq!(label(None, json!({ "votersPerRange": 5 })), None);
         assert_eq!(label(Some(false), json!({ "spreadVotersOver": "region" })).as_deref(), Some("region"));
         assert_eq!(label(None, json!({ "spreadVotersOver": "region", "votersPerRange": "many" })), None);
+    }
+
+    #[test]
+    fn a_disabled_balancer_keeps_the_roles_of_the_regions() {
+        for label in ["", "region"] {
+            let disabled = changed(REPLICA_CNT, Some(false), json!({ "spreadVotersOver": label }));
+            assert_eq!(disabled.with_spreading(BTreeMap::new())["ReplicaCntBalancer.spreadVotersOver"], label);
+            let may =
+                |enabled, new| disabled.may_change(REPLICA_CNT, enabled, &options(json!({ "spreadVotersOver": new })));
+            for new in ["", "region"] {
+                assert_eq!((may(None, new).is_ok(), may(Some(true), new).is_ok()), (new == label, true));
+            }
+        }
+        let unset = changed(REPLICA_CNT, Some(false), json!({})).with_spreading(BTreeMap::new());
+        assert_eq!(Vec::from_iter(unset.into_values()), [""], "the node outvotes one that has the option");
     }
 
     #[test]
