@@ -346,6 +346,9 @@ fn a_switch_is_refused_if_it_would_lock_a_tenant_out_or_never_end() -> io::Resul
     until_says(&cluster, 0, "tenant set acme NodeGroup=blue", true, "")?;
     until_says(&cluster, 0, "status", false, "tenants with this NodeGroup can't connect")?;
     refuses("no node of the region west would accept the clients of the tenants without a group")?;
+    // The first switch makes standbys too.
+    until_says(&cluster, 0, "region off", true, "")?;
+    refuses("no node of the region west would accept the clients of the tenants without a group")?;
     until_says(&cluster, 0, "balancer set ReplicaCntBalancer spreadVotersOver=region --store inbox", true, "")?;
     refuses("only some stores have spreadVotersOver=region")
 }

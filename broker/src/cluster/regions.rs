@@ -218,10 +218,10 @@ impl Status {
         lacking.map(|(node, _)| self.shown(node)).collect()
     }
 
-    /// Returns whether `spreadVotersOver=region` lets the other regions vote in some stores, but not in all.
-    pub(crate) fn spreads_only_some_stores(&self) -> bool {
-        let spreads = self.controls.iter().map(|control| control.landscape().spread_label() == Some(REGION));
-        spreads.collect::<BTreeSet<_>>().len() > 1
+    /// Returns whether `spreadVotersOver=region` lets all regions vote, or `None` if the stores differ.
+    pub(crate) fn spreads_over_regions(&self) -> Option<bool> {
+        let mut spreads = self.controls.iter().map(|control| control.landscape().spread_label() == Some(REGION));
+        spreads.next().filter(|first| spreads.all(|other| other == *first))
     }
 
     /// Returns the value of a label for each node of a region that runs and is not drained.

@@ -197,20 +197,14 @@ fn check_target(status: &Status, groups: &Groups, target: &Region) -> Result<(),
             target.name
         )));
     }
-    if status.spreads_only_some_stores() {
-        let why =
-            "only some stores have spreadVotersOver=region, so the switch could never end; set it for all or none";
-        return Err(AskError::conflict(why));
-    }
-    if target.state != RegionState::Standby.name() {
-        return Ok(());
-    }
-    if let Some(tenants) = groups.unserved_by(&status.labels_in(&target.name, groups::LABEL)) {
+    let why = "only some stores have spreadVotersOver=region, so the switch could never end; set it for all or none";
+    let all_serve = status.spreads_over_regions().ok_or_else(|| AskError::conflict(why))?;
+    if !all_serve && let Some(tenants) = groups.unserved_by(&status.labels_in(&target.name, groups::LABEL)) {
         let why =
             format!("no node of the region {} would accept the clients of {tenants}; start one first", target.name);
         return Err(AskError::conflict(why));
     }
-    check_follows(target)
+    if target.state == RegionState::Standby.name() { check_follows(target) } else { Ok(()) }
 }
 
 /// Refuses a standby region that lacks replicas or lags.
