@@ -163,7 +163,7 @@ impl Nodes {
 
 /// Sets the recovery point, after which no change is sure to survive. This node's last change can be later: it may have
 /// been pending and committed since, or the node may be in another region that lags less.
-fn with_recovery_point(promotion: Promotion, complete_before_millis: Option<u64>) -> Promotion {
+pub(super) fn with_recovery_point(promotion: Promotion, complete_before_millis: Option<u64>) -> Promotion {
     let last_kept = |last: u64| complete_before_millis.map_or(last, |before| before.min(last));
     Promotion { last_change_millis: promotion.last_change_millis.map(last_kept), complete_before_millis, ..promotion }
 }

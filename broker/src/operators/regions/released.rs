@@ -1,7 +1,7 @@
 //! Changes of the active region in a cluster with nodes of release 0.3.0, by its setting and its calls. They have only
 //! the guarantees of that release.
 
-use super::promotion::{FIND_REPLICAS, is_active, no_standby, still_works};
+use super::promotion::{FIND_REPLICAS, is_active, no_standby, still_works, with_recovery_point};
 use super::{check_replicas, find, unavailable};
 use crate::cluster::{Active, AgreeError, Status};
 use crate::operators::Nodes;
@@ -63,12 +63,12 @@ impl Nodes {
         if !has_begun {
             check_replicas(&region.name, &region.missing_ranges, FIND_REPLICAS)?;
         }
-        let mut promotion = Promotion {
-            complete_before_millis: active.complete_before_millis,
+        let promotion = Promotion {
             last_change_millis: self.metadata.last_change(),
-            obstacles: Vec::new(),
             has_begun: !has_begun && !is_dry_run,
+            ..Promotion::default()
         };
+        let mut promotion = with_recovery_point(promotion, active.complete_before_millis);
         if is_dry_run {
             return Ok(promotion);
         }
