@@ -48,6 +48,8 @@ impl View {
             let is_replaced = knows(tables, old.as_ref())?
                 && match &new {
                     Some(new) => old.as_ref().is_some_and(|old| old.changed <= new.changed),
+                    // No change removes the record of a tenant's deletion.
+                    None if key.table == Table::Deletions => false,
                     None => last_removal(tables, &key)? != last_removal(archive, &key)?,
                 };
             // An edit after the recovery is no decision to give access back. Imported users have the number 0.
