@@ -37,8 +37,8 @@ fn is_shut_out(rights: &[Permissions]) -> bool {
     !rights.iter().any(Permissions::may_connect)
 }
 
-/// Decision of one node about a will. Among several nodes, the greatest one applies: listeners with the same name may
-/// have different CAs and users, and only a node that knows the client's CA can tell that it is revoked.
+/// Decision of one node about a will. Among the nodes that are asked, the greatest one applies: listeners with the same
+/// name may have different CAs and users, and only a node that knows the client's CA can tell that it is revoked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Verdict {
     /// Whether the node trusts the CA of the client or has trusted it. True for a client without a certificate.
