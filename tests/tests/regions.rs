@@ -513,8 +513,8 @@ fn with_one_standby<'n>(net: &'n Net, directory: &Path) -> io::Result<Cluster<'n
 fn the_old_region_reports_a_lost_deletion_although_the_tenants_name_was_reused() -> io::Result<()> {
     let (net, scratch) = (Net::loopback(2), TempDir::new()?);
     let mut cluster = with_one_standby(&net, scratch.path())?;
-    until_says(&cluster, 0, "user add old --tenant acme --generate", true, "")?;
-    until_says(&cluster, 1, "user list --tenant acme", true, "old")?;
+    until_says(&cluster, 0, "tenant set acme SendingMaximum=7", true, "")?;
+    until_says(&cluster, 1, "tenants", true, "acme")?;
     cluster.kill(1)?;
     until_says(&cluster, 0, "tenant delete acme --yes", true, "")?;
     until_says(&cluster, 0, "tenant unset acme Enabled", true, "")?;
