@@ -77,6 +77,37 @@ fn clients_of_nginx_may_do_nothing_without_a_token() -> io::Result<()> {
 }
 
 #[test]
+fn a_proxy_of_the_nodes_user_needs_a_token_although_it_listens_at_no_tcp_port() -> io::Result<()> {
+    const PROXY: &str = "
+import os, socket, sys
+from urllib.request import urlopen
+family, address = (socket.AF_UNIX, sys.argv[3]) if sys.argv[1] == 'unix' else (socket.AF_INET, ('127.0.0.1', 0))
+listener, client = socket.create_server(address, family=family), socket.socket(family)
+client.connect(listener.getsockname())
+accepted = listener.accept()[0]
+if os.fork():
+    os.wait()
+else:
+    listener.close()
+    client.close()
+    if sys.argv[1] == 'none':
+        accepted.close()
+    unused = socket.socket()
+    print(urlopen(sys.argv[2]).status)
+";
+    let node = Node::start_default()?;
+    let url = format!("http://{}/api/v1/clients", node.http());
+    for (accepts, wanted) in [("tcp", "HTTP Error 403"), ("unix", "HTTP Error 403"), ("none", "200\n")] {
+        let mut proxy = Command::new("python3");
+        let proxy = proxy.args(["-c", PROXY, accepts, &url]).arg(node.scratch().join("socket")).env("no_proxy", "*");
+        let output = proxy.output()?;
+        let said = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
+        assert!(said.contains(wanted), "{accepts}: {said}");
+    }
+    Ok(())
+}
+
+#[test]
 fn the_nginx_recipe_of_the_manual_passes_a_client_id_with_a_slash() -> io::Result<()> {
     if lacks(&[Program::Nginx]) {
         return Ok(());

@@ -3,7 +3,7 @@
 use crate::table;
 use std::collections::BTreeSet;
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 /// Maximum number of open files that are looked at in each program. A program with more of them is a server, and its
 /// further files are ignored.
@@ -19,8 +19,24 @@ pub(crate) fn speaks_for_itself(inode: u64) -> bool {
     let mut programs: Vec<u32> = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect();
     // The program is often a command that has just begun, so the newest ones come first.
     programs.sort_unstable_by(|a, b| b.cmp(a));
-    let mut sockets = programs.into_iter().map(|program| sockets(&Path::new("/proc").join(program.to_string())));
-    sockets.find(|sockets| sockets.contains(&inode)).is_some_and(|sockets| !serves_others(&sockets, &own))
+    let mut programs = programs.into_iter().map(directory_of).map(|program| (sockets(&program), program));
+    let Some((sockets, program)) = programs.find(|(sockets, _)| sockets.contains(&inode)) else { return false };
+    // A proxy needs a second socket.
+    sockets.len() == 1
+        || !serves_others(&sockets, &sockets_of_master(&program).unwrap_or_default(), &own)
+            && !table::accepted_at_paths().any(|inode| sockets.contains(&inode))
+}
+
+fn directory_of(process: u32) -> PathBuf {
+    Path::new("/proc").join(process.to_string())
+}
+
+/// Returns the sockets of the parent process, if it runs the same binary. A worker of a forking proxy has closed the
+/// socket at which its connection was accepted.
+fn sockets_of_master(program: &Path) -> Option<BTreeSet<u64>> {
+    let status = fs::read_to_string(program.join("status")).ok()?;
+    let parent = directory_of(status.lines().find_map(|line| line.strip_prefix("PPid:"))?.trim().parse().ok()?);
+    (fs::read_link(parent.join("exe")).ok()? == fs::read_link(program.join("exe")).ok()?).then(|| sockets(&parent))
 }
 
 /// Returns the inodes of all sockets of a program, or none if this process may not see them.
@@ -33,11 +49,13 @@ fn sockets(program: &Path) -> BTreeSet<u64> {
     files.filter_map(inode).collect()
 }
 
-/// Returns whether a program with these sockets listens for other machines, or has accepted a connection of another
-/// program. Connections from this process, whose sockets are `own`, don't count: the node calls webhooks.
-fn serves_others(sockets: &BTreeSet<u64>, own: &BTreeSet<u64>) -> bool {
-    let listening: Vec<_> = table::listening().filter(|it| sockets.contains(&it.owner.inode)).collect();
-    if listening.iter().any(|socket| !socket.local.ip().is_loopback()) {
+/// Returns whether a program with these sockets listens for other machines, or has a connection of another program that
+/// it or its `master` has accepted. Connections from this process, whose sockets are `own`, don't count: the node calls
+/// webhooks.
+fn serves_others(sockets: &BTreeSet<u64>, master: &BTreeSet<u64>, own: &BTreeSet<u64>) -> bool {
+    let is_held = |socket: &table::Socket| [sockets, master].iter().any(|held| held.contains(&socket.owner.inode));
+    let listening: Vec<_> = table::listening().filter(is_held).collect();
+    if listening.iter().any(|socket| sockets.contains(&socket.owner.inode) && !socket.local.ip().is_loopback()) {
         return true;
     }
     if listening.is_empty() {

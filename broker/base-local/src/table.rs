@@ -1,4 +1,4 @@
-//! Reads the kernel's table of all TCP sockets: `/proc/net/tcp` and `/proc/net/tcp6`, see `proc_net_tcp(5)`.
+//! Reads the kernel's tables of sockets: `/proc/net/tcp`, `/proc/net/tcp6` and `/proc/net/unix`, see `proc_net(5)`.
 
 use crate::Owner;
 use std::fs::File;
@@ -7,6 +7,9 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 /// State of a socket that accepts connections (`TCP_LISTEN`).
 const LISTEN: &str = "0A";
+/// Type and state of a Unix socket (`SOCK_STREAM`, `SS_CONNECTED`).
+const STREAM: &str = "0001";
+const CONNECTED: &str = "03";
 
 /// A TCP socket of this machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,9 +32,22 @@ pub(crate) fn listening() -> impl Iterator<Item = Socket> {
     listening("/proc/net/tcp").chain(listening("/proc/net/tcp6"))
 }
 
+/// Returns the inodes of the Unix stream sockets that were accepted at a path. Their clients' ends have no path.
+pub(crate) fn accepted_at_paths() -> impl Iterator<Item = u64> {
+    text_lines("/proc/net/unix").filter_map(|line| match line.split_ascii_whitespace().collect::<Vec<_>>()[..] {
+        [_, _, _, _, STREAM, CONNECTED, inode, path, ..] if path.starts_with('/') => inode.parse().ok(),
+        _ => None,
+    })
+}
+
 fn lines(path: &str) -> impl Iterator<Item = Socket> + use<> {
-    let file = File::open(path).ok().map(BufReader::new);
-    file.into_iter().flat_map(|file| file.lines().map_while(Result::ok).filter_map(|line| parse(&line)))
+    text_lines(path).filter_map(|line| parse(&line))
+}
+
+/// Iterates over the lines of a table. The path of a socket need not be UTF-8.
+fn text_lines(path: &str) -> impl Iterator<Item = String> + use<> {
+    let lines = File::open(path).into_iter().flat_map(|file| BufReader::new(file).split(b'\n').map_while(Result::ok));
+    lines.map(|line| String::from_utf8_lossy(&line).into_owned())
 }
 
 /// Parses a line such as `0: 0100007F:1F9B 00000000:0000 0A 00000000:00000000 00:00000000 00000000 1000 0 4711 …`.
