@@ -68,7 +68,8 @@ pub(crate) async fn follow(
             common: clock.common_wall(),
         };
         let is_complete = !more || readings.len() > 1;
-        if is_complete {
+        // A node that has just started takes the result from any peer, without waiting for a hanging one.
+        if is_complete || own.common.is_none() {
             let common = common_wall(&own, was_wrong, &readings);
             clock.set_common_wall(common);
             was_wrong = log_difference(common.map_or(0, |common| own.wall - common), was_wrong);
@@ -187,23 +188,26 @@ mod tests {
     const HOUR: i64 = 3_600_000;
 
     fn start(hub: &MemHub, own: &[Arc<Wrong>]) -> Vec<Arc<RunningClock>> {
+        let all = Vec::from_iter(0..own.len());
+        own.iter().enumerate().map(|(at, wrong)| start_one(hub, at, wrong, &all)).collect()
+    }
+
+    /// Starts the node with the index `at`, which takes the nodes `alive` for alive.
+    fn start_one(hub: &MemHub, at: usize, wrong: &Arc<Wrong>, alive: &[usize]) -> Arc<RunningClock> {
         let run = |at: usize| NodeRun { node: NodeId(at as u64 + 1), incarnation: Incarnation(1) };
         let member = |at: usize| {
             let addr = ([127, 0, 0, 1], 1).into();
             (run(at).node, Member { run: run(at), addr, state: MemberState::Alive, rpc: None })
         };
         let nowhere = tempfile::tempdir().unwrap();
-        let start = |(at, wrong): (usize, &Arc<Wrong>)| {
-            let mesh = Arc::new(hub.enter(run(at)));
-            let clock = RunningClock::open(Arc::clone(wrong) as Arc<dyn Clock>, nowhere.path());
-            serve(&clock, &*mesh);
-            let members = Members { me: run(at).node, nodes: (0..own.len()).map(member).collect() };
-            let (sender, members) = watch::channel(Arc::new(members));
-            let running = follow(Arc::clone(&clock), mesh, members, CancellationToken::new());
-            tokio::spawn(async move { (running.await, sender) });
-            clock
-        };
-        own.iter().enumerate().map(start).collect()
+        let mesh = Arc::new(hub.enter(run(at)));
+        let clock = RunningClock::open(Arc::clone(wrong) as Arc<dyn Clock>, nowhere.path());
+        serve(&clock, &*mesh);
+        let members = Members { me: run(at).node, nodes: alive.iter().copied().map(member).collect() };
+        let (sender, members) = watch::channel(Arc::new(members));
+        let running = follow(Arc::clone(&clock), mesh, members, CancellationToken::new());
+        tokio::spawn(async move { (running.await, sender) });
+        clock
     }
 
     /// Returns the difference of a clock from the right time.
@@ -240,6 +244,16 @@ mod tests {
             };
             assert!((common_epoch(&readings).unwrap() - clocks[0].epoch()).abs() < MINUTE);
         }
+    }
+
+    #[tokio::test]
+    async fn a_node_that_starts_with_a_wrong_clock_does_not_wait_for_a_silent_peer() {
+        let (begin, hub) = (Instant::now(), MemHub::default());
+        let clocks = start(&hub, &[0, 0, 0].map(|error| Wrong::by(begin, error)));
+        until("the clocks are compared", || clocks[0].common_wall().is_some()).await;
+        let wrong = Wrong::by(begin, HOUR);
+        let date = Calendar(start_one(&hub, 3, &wrong, &[0, 3, 9]));
+        until("the node has the right date", || error(&date, &wrong) < HOUR / 2).await;
     }
 
     fn dated(wall: i64, common: Option<i64>) -> Reading {
