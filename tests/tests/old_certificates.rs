@@ -60,6 +60,24 @@ impl Pki {
     }
 }
 
+/// Starts a node that trusts the CAs in a file and has `more` TLS settings. Returns which of the clients can publish.
+fn admitted<const N: usize>(pki: &Pki, clients: [&str; N], trusted: &str, more: &str) -> io::Result<[bool; N]> {
+    let (port, [certificate, key, ca, trusted]) =
+        (free_port()?, ["broker.pem", "broker.key", "ca.pem", trusted].map(|it| pki.path(it)));
+    let server = format!(
+        "tlsListener: {{ enable: true, host: 127.0.0.1, port: {port}, sslConfig: {{ certFile: {certificate}, keyFile: \
+         {key}, trustCertsFile: {trusted}, clientAuth: REQUIRED{more} }} }}"
+    );
+    let top = "auth: { providers: [certificate] }\n".to_owned();
+    let _node = Node::start(NodeSetup { server, top, ..NodeSetup::default() })?;
+    let publishes = |name: &str| {
+        let [certificate, key] = ["pem", "key"].map(|kind| pki.path(&format!("{name}.{kind}")));
+        let line = format!("-h 127.0.0.1 -p {port} --cafile {ca} --cert {certificate} --key {key} -t a -m x -q 1");
+        Tool::run("mosquitto_pub", &line.split(' ').collect::<Vec<_>>()).is_ok()
+    };
+    Ok(clients.map(publishes))
+}
+
 #[test]
 fn a_trusted_certificate_that_is_expired_or_of_a_device_can_sign_no_client() -> io::Result<()> {
     if lacks(&[Program::OpenSsl, Program::MosquittoClients]) {
@@ -77,20 +95,40 @@ fn a_trusted_certificate_that_is_expired_or_of_a_device_can_sign_no_client() -> 
     }
     pki.issue("cipher", "/CN=admin", ("valid", 1), Some("keyUsage=keyEncipherment"))?;
     fs::write(pki.path("trusted.pem"), trusted)?;
-    let (port, [certificate, key, ca, trusted]) =
-        (free_port()?, ["broker.pem", "broker.key", "ca.pem", "trusted.pem"].map(|it| pki.path(it)));
-    let server = format!(
-        "tlsListener: {{ enable: true, host: 127.0.0.1, port: {port}, sslConfig: {{ certFile: {certificate}, keyFile: \
-         {key}, trustCertsFile: {trusted}, clientAuth: REQUIRED }} }}"
+    assert_eq!(
+        admitted(&pki, ["of-valid", "of-expired", "of-device", "cipher"], "trusted.pem", "")?,
+        [true, false, false, false]
     );
-    let top = "auth: { providers: [certificate] }\n".to_owned();
-    let _node = Node::start(NodeSetup { server, top, ..NodeSetup::default() })?;
-    let publishes = |name: &str| {
-        let [certificate, key] = ["pem", "key"].map(|kind| pki.path(&format!("{name}.{kind}")));
-        let line = format!("-h 127.0.0.1 -p {port} --cafile {ca} --cert {certificate} --key {key} -t a -m x -q 1");
-        Tool::run("mosquitto_pub", &line.split(' ').collect::<Vec<_>>()).is_ok()
-    };
-    assert_eq!(["of-valid", "of-expired", "of-device", "cipher"].map(publishes), [true, false, false, false]);
+    Ok(())
+}
+
+#[test]
+fn revocation_lists_whose_distribution_points_are_directory_names_all_apply() -> io::Result<()> {
+    if lacks(&[Program::OpenSsl, Program::MosquittoClients]) {
+        return Ok(());
+    }
+    let pki = Pki::new()?;
+    pki.issue("broker", "/CN=localhost", ("ca", 1), Some("subjectAltName=IP:127.0.0.1"))?;
+    let point = |name: &str| format!("[point]\nfullname=dirName:name\n[name]\nCN={name}\n");
+    let named = format!("crlDistributionPoints=point\n{}", point("first"));
+    pki.issue("good", "/CN=good", ("ca", 1), Some(&named))?;
+    pki.issue("stolen", "/CN=stolen", ("ca", 1), Some("basicConstraints=CA:FALSE"))?;
+    let (base, mut lists) = (fs::read_to_string(pki.path("ca.cnf"))?, String::new());
+    let sign = |what: &str| pki.openssl(&format!("ca -config ca.cnf -cert ca.pem -keyfile ca.key {what}"));
+    sign("-revoke stolen.pem")?;
+    for name in ["first", "second"] {
+        fs::write(
+            pki.path("ca.cnf"),
+            format!("{base}[list]\nissuingDistributionPoint=critical,@point\n{}", point(name)),
+        )?;
+        lists += &sign("-gencrl -crldays 1 -crlexts list")?;
+        fs::write(pki.path("index"), "")?;
+    }
+    fs::write(pki.path("crl.pem"), lists)?;
+    assert_eq!(
+        admitted(&pki, ["good", "stolen"], "ca.pem", &format!(", crlFile: {}", pki.path("crl.pem")))?,
+        [true, false]
+    );
     Ok(())
 }
 

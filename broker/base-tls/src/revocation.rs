@@ -24,7 +24,8 @@ const KEYS_MAX: usize = 256;
 /// Reason why a revocation list can't be used.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "the file contains an unusable revocation list ({0:?}); it must have version 2, which `openssl ca` makes if `crlnumber` is set"
+    "the file contains an unusable revocation list ({0:?}); it must be no delta or indirect list, and must have version 2, \
+     which `openssl ca` makes if `crlnumber` is set"
 )]
 pub struct UnusableList(webpki::Error);
 
@@ -68,7 +69,7 @@ struct List {
 /// The certificates that a partitioned list covers (RFC 5280 §5.2.5).
 #[derive(Debug, PartialEq, Eq)]
 struct Scope {
-    uris: Vec<String>,
+    names: Vec<String>,
     covers_clients: bool,
     covers_authorities: bool,
 }
@@ -166,7 +167,7 @@ impl List {
             match extension.parsed_extension() {
                 ParsedExtension::IssuingDistributionPoint(point) => {
                     scope = Some(Scope {
-                        uris: uris(point.distribution_point.as_ref()).map(str::to_owned).collect(),
+                        names: names(point.distribution_point.as_ref()).collect(),
                         covers_clients: !point.only_contains_ca_certs,
                         covers_authorities: !point.only_contains_user_certs,
                     });
@@ -221,7 +222,7 @@ impl List {
         });
         let is_named = points.is_none_or(|points| {
             let direct = points.iter().filter(|point| point.crl_issuer.is_none() && point.reasons.is_none());
-            direct.flat_map(|it| uris(it.distribution_point.as_ref())).any(|uri| scope.uris.iter().any(|it| it == uri))
+            direct.flat_map(|it| names(it.distribution_point.as_ref())).any(|name| scope.names.contains(&name))
         });
         is_named
             && match role {
@@ -231,12 +232,16 @@ impl List {
     }
 }
 
-fn uris<'a>(point: Option<&'a DistributionPointName<'_>>) -> impl Iterator<Item = &'a str> {
+/// Returns the names of a distribution point, in a form that can be compared.
+fn names(point: Option<&DistributionPointName<'_>>) -> impl Iterator<Item = String> {
     let names = match point {
         Some(DistributionPointName::FullName(names)) => names.as_slice(),
         _ => &[],
     };
-    names.iter().filter_map(|name| if let GeneralName::URI(uri) = name { Some(*uri) } else { None })
+    names.iter().map(|name| match name {
+        GeneralName::DirectoryName(name) => canonical(name),
+        other => format!("{other:?}"),
+    })
 }
 
 /// Strips leading zeros from a serial number, because some CAs pad them.
