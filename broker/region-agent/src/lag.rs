@@ -36,10 +36,38 @@ struct Progress {
     parts: Option<BTreeMap<String, Part>>,
 }
 
+/// The latest [`Progress`] of a node, with times of this node's monotonic clock.
+struct Report {
+    progress: Progress,
+    arrived: Instant,
+    /// Time at which each replica's `complete_before` has last changed.
+    advanced: BTreeMap<String, Instant>,
+}
+
+impl Report {
+    fn new(progress: Progress, last: Option<Self>) -> Self {
+        let now = Instant::now();
+        let advanced = |(id, time): (&String, &u64)| {
+            let unchanged = last.as_ref().filter(|last| last.progress.complete_before.get(id) == Some(time));
+            (id.clone(), unchanged.and_then(|last| last.advanced.get(id).copied()).unwrap_or(now))
+        };
+        let arrived = last.as_ref().filter(|last| last.progress == progress).map_or(now, |last| last.arrived);
+        Self { advanced: progress.complete_before.iter().map(advanced).collect(), progress, arrived }
+    }
+
+    /// Returns the lag of a replica in milliseconds. Its node's clock can be set back, so a replica that has not
+    /// advanced for a while lags at least that much, and a time in that clock's future proves nothing.
+    fn lag(&self, replica: &str) -> Option<u64> {
+        let overdue = |since: &Instant| Some(since.elapsed()).filter(|it| *it > OVERDUE).map_or(0, millis);
+        let (at, before) = (self.progress.at, *self.progress.complete_before.get(replica)?);
+        let lag = (at.saturating_sub(before) + overdue(&self.arrived)).max(overdue(self.advanced.get(replica)?));
+        (before.saturating_sub(at) <= millis(SHARE_INTERVAL)).then_some(lag)
+    }
+}
+
 #[derive(Default)]
 pub(crate) struct Lags {
-    /// The latest report of each node, with the time of its arrival.
-    reports: Mutex<BTreeMap<NodeId, (Progress, Instant)>>,
+    reports: Mutex<BTreeMap<NodeId, Report>>,
     /// The lag of this node's region in milliseconds, and the time at which it was computed.
     own: Mutex<Option<(u64, Instant)>>,
 }
@@ -80,13 +108,10 @@ impl Lags {
     fn holding(&self, landscape: &Landscape, node: &NodeView, view: &ReplicaView) -> (Holding, Option<u64>) {
         let (reports, id) = (self.reports.lock(), view.replica.to_string());
         let report = reports.get(&node.run.node);
-        let complete_before = report.and_then(|(progress, _)| progress.complete_before.get(&id).copied());
-        let lag = report.zip(complete_before).map(|((progress, arrived), before)| {
-            let silence = Some(arrived.elapsed()).filter(|silence| *silence > OVERDUE).unwrap_or_default();
-            progress.at.saturating_sub(before) + millis(silence)
-        });
+        let complete_before = report.and_then(|report| report.progress.complete_before.get(&id).copied());
+        let lag = report.and_then(|report| report.lag(&id));
         let is_spread = || landscape.nodes.values().flat_map(|node| &node.replicas).any(|it| it.range.id != 0);
-        let part = match report.map(|(progress, _)| &progress.parts) {
+        let part = match report.map(|report| &report.progress.parts) {
             // A node of release 0.3.0 promotes all ranges.
             Some(None) if view.range.id != 0 => Part::New { creation: 0, fill: Fill::Serving },
             Some(None) if is_spread() => Part::Single { creation: 0, handover: Handover::Emptied },
@@ -239,8 +264,7 @@ impl Agent {
         let mut before = std::mem::take(&mut *reports);
         for shared in facts.iter() {
             let Some(now) = shared.get(PROGRESS).and_then(|it| serde_json::from_slice(it).ok()) else { continue };
-            let known = before.remove(&shared.run().node).filter(|(known, _)| *known == now);
-            reports.insert(shared.run().node, known.unwrap_or((now, Instant::now())));
+            reports.insert(shared.run().node, Report::new(now, before.remove(&shared.run().node)));
         }
     }
 }
@@ -251,6 +275,20 @@ mod tests {
     use base_kv_api::balance::{REGION, Role};
     use base_kv_api::{RangeId, ReplicaId};
     use base_types::{Incarnation, NodeRun};
+
+    #[tokio::test(start_paused = true)]
+    async fn a_clock_that_is_set_back_does_not_hide_the_lag() {
+        let mut report = None;
+        let mut lag = |at, before| {
+            let progress = Progress { at, complete_before: [("replica".to_owned(), before)].into(), parts: None };
+            let next = Report::new(progress, report.take());
+            report.insert(next).lag("replica")
+        };
+        assert_eq!(lag(90_100, 90_000), Some(100));
+        sleep(Duration::from_secs(20)).await;
+        assert_eq!([lag(90_200, 90_000), lag(50_000, 90_000)], [Some(20_000), None]);
+        assert_eq!(lag(50_200, 50_000), Some(200), "the replica has caught up");
+    }
 
     #[tokio::test(start_paused = true)]
     async fn a_replica_of_a_silent_node_is_recent_until_it_is_far_behind() {
@@ -281,7 +319,7 @@ mod tests {
         let lags = Lags::default();
         assert_eq!(lags.recent_replicas(&sessions, "west"), [].into(), "it has never caught up");
         let progress = Progress { at: 5_000, complete_before: [(replica.to_string(), 4_900)].into(), parts: None };
-        lags.reports.lock().insert(run.node, (progress, Instant::now()));
+        lags.reports.lock().insert(run.node, Report::new(progress, None));
         sleep(LAG_MAX / 2).await;
         assert_eq!(lags.recent_replicas(&sessions, "west"), [(run.node, 9)].into());
         assert_eq!(lags.recent_replicas(&sessions, "east"), [].into());
