@@ -248,12 +248,12 @@ impl Inner {
         Ok(())
     }
 
-    /// Deletes the data of replicas that were set aside on disk: first of those that are older than the configured
-    /// maximum age, and then of the oldest ones until the rest is within the configured size. For each range, the
+    /// Deletes the data of replicas that were set aside on disk: first of those that are older than
+    /// `age`, and then of the oldest ones until the rest is within the configured size. For each range, the
     /// replica that was set aside last is deleted only because of its age, since it may have the only copy of some
     /// data. Also deletes the data of removed replicas that could not be deleted before, for example because the disk
-    /// was full.
-    pub(super) async fn trim_archives(&self) {
+    /// was full. An `age` of `Duration::MAX` deletes none by age.
+    pub(super) async fn trim_archives(&self, age: Duration) {
         let mut slots = self.slots.lock().await;
         if slots.closed {
             return;
@@ -269,7 +269,6 @@ impl Inner {
             Err(error) => return tracing::warn!(%error, "could not list the archived replicas, so none is deleted now"),
         };
         let now = self.shared.clock.wall();
-        let (bytes, age) = (self.shared.config.archive_bytes, self.shared.config.archive_age);
         for archive in archives.iter().filter(|archive| archive.at.is_none()) {
             // An older release archived this replica without storing the time. Its age counts from now.
             let note = Archived::new(now, archive.successor, Fork::Unknown);
@@ -278,7 +277,7 @@ impl Inner {
                 return tracing::warn!(%error, "could not save the time at which a replica was archived (set aside on the disk); the node deletes no archived replica now, and tries again later");
             }
         }
-        for (archive, why) in surplus(&archives, now, bytes, age) {
+        for (archive, why) in surplus(&archives, now, self.shared.config.archive_bytes, age) {
             let Archive { store, range, replica, .. } = archive;
             match self.forget(&mut slots, replica.counter).await {
                 Ok(()) => {

@@ -223,7 +223,7 @@ mod tests {
         disk.data.fill_up(true);
         assert!(host.inner.retire(1).await.is_err());
         disk.data.fill_up(false);
-        host.inner.trim_archives().await;
+        host.inner.trim_archives(Duration::MAX).await;
         assert_eq!(host.inner.slots.lock().await.records, []);
         host.shutdown().await.unwrap();
     }

@@ -92,9 +92,10 @@ async fn run(inner: Weak<Inner>, half: Duration) {
         inner.check_recoveries(&replicas);
         let now = Instant::now();
         if trimmed.is_none_or(|at| now.duration_since(at) > TRIM_EVERY) {
-            trimmed = Some(now);
+            // At the start, the other nodes have not yet outvoted a wrong clock.
+            let age = trimmed.replace(now).map_or(Duration::MAX, |_| inner.shared.config.archive_age);
             let inner = Arc::clone(&inner);
-            critical("archive cleanup").spawn(async move { inner.trim_archives().await });
+            critical("archive cleanup").spawn(async move { inner.trim_archives(age).await });
         }
         if now.duration_since(tidied) > TIDIES_EVERY {
             tidied = now;
