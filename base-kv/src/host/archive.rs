@@ -5,6 +5,7 @@ use super::execute::ExecuteError;
 use super::notes::{Archived, Note};
 use super::record::{Record, State};
 use super::{Host, Inner, Slots};
+use crate::engine::is_no_space;
 use crate::off_thread::off_thread;
 use crate::raft::{COMPLETING, Change, Keys, LogId, LogStore, Slot, applied_key, data_slot_span, slot_key};
 use crate::range::{Replica, Shared, Stopped};
@@ -19,6 +20,7 @@ use std::time::Duration;
 /// Interval at which the node checks whether the replicas that it has set aside on disk exceed the configured maximum
 /// age or size.
 pub(super) const TRIM_EVERY: Duration = Duration::from_secs(600);
+const INCOMPLETE: &str = "lacks its latest writes, because the disk was full; free disk space, and restart this node";
 
 /// Limits of one import call: the number of its commands, and their size in bytes.
 const IMPORT_COMMANDS: usize = 256;
@@ -162,6 +164,9 @@ impl Inner {
         mut with: impl FnMut(&Keys<'_>) -> Result<(), KvError> + Send + 'static,
     ) -> Result<(), ExecuteError> {
         let slot = Slot(self.archived(&*self.slots.lock().await, replica)?.counter);
+        if self.incomplete.lock().contains(&replica.counter) {
+            return Err(ExecuteError::Unfit { replica, why: INCOMPLETE });
+        }
         let Shared { log, data, writer, .. } = self.shared.clone();
         let read = off_thread(move || {
             let has_log = LogStore::open(slot, log, Arc::clone(&data), writer, Arc::default())
@@ -225,8 +230,15 @@ impl Inner {
             off_thread(move || stopped.complete().and_then(|()| data.flush())).await.map_err(joined)??;
             self.shared.writer.write(vec![Change::Delete(slot_key(Slot(counter), COMPLETING))]).await
         };
-        if let Err(error) = completed.await {
-            tracing::warn!(%range, %replica, %error, "could not apply the last log entries to an archived replica, so its archive lacks them");
+        match completed.await {
+            Ok(()) => {}
+            Err(error) if is_no_space(&error) || self.shared.is_disk_full() => {
+                self.incomplete.lock().insert(counter);
+                tracing::warn!(%range, %replica, %error, "an archived replica {INCOMPLETE}");
+            }
+            Err(error) => {
+                tracing::warn!(%range, %replica, %error, "could not apply the last log entries to an archived replica, so its archive lacks them");
+            }
         }
     }
 
@@ -362,6 +374,26 @@ mod tests {
         });
         read.unwrap();
         assert_eq!(found, [command(7)]);
+        host.shutdown().await.unwrap();
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn an_archive_that_a_full_disk_has_left_incomplete_is_not_read_before_a_restart() {
+        let disk = Disk::new();
+        let (host, range) = disk.open().await;
+        range.ready().await;
+        let replica = host.inner.replicas.read()[&1].id;
+        disk.data.fill_up(true);
+        range.mutate(command(7)).await.unwrap();
+        host.inner.archive(&mut *host.inner.slots.lock().await, 1, None, Fork::Unknown).await.unwrap();
+        disk.data.fill_up(false);
+        let refusal = host.inner.read_archived(replica, |_| Ok(())).await.unwrap_err().to_string();
+        assert!(refusal.contains("restart this node"), "{refusal}");
+        host.shutdown().await.unwrap();
+        drop((host, range));
+
+        let host = disk.start().await;
+        host.inner.read_archived(replica, |_| Ok(())).await.unwrap();
         host.shutdown().await.unwrap();
     }
 

@@ -73,6 +73,9 @@ pub(crate) struct Inner {
     clients: Mutex<BTreeMap<RangeSpec, Arc<Client>>>,
     /// The replicas that could not be started, each with the reason. The key is the `counter` of their [`ReplicaId`].
     broken: Mutex<BTreeMap<u64, (Record, String)>>,
+    /// The `counter` of each archived replica that lacks its last log entries until a restart, because the disk was
+    /// full.
+    incomplete: Mutex<BTreeSet<u64>>,
     /// Number of the ranges that the single range of each store has chosen, see [`Host::keep_only`].
     chosen: Mutex<BTreeMap<String, u64>>,
     /// Checks for the metadata of a store that is kept outside its replicas, see [`Host::count_as_metadata`].
@@ -231,6 +234,7 @@ impl Host {
             replicas: RwLock::default(),
             clients: Mutex::default(),
             broken: Mutex::default(),
+            incomplete: Mutex::default(),
             chosen: Mutex::default(),
             outside_metadata: Mutex::default(),
             terms: Mutex::new(terms),
