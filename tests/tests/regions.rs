@@ -208,7 +208,7 @@ fn the_status_names_a_way_out_if_a_region_is_lost_during_its_promotion() -> io::
     let mut cluster = with_limited_lag(&net, scratch.path())?;
     begin_endless_promotion(&mut cluster)?;
     cluster.kill(2)?;
-    until_says(&cluster, 0, "status", false, "If they are gone for good, run `hermod region promote` for a region")
+    until_says(&cluster, 0, "status", false, "If they are gone for good, run `hermod region promote east`")
 }
 
 /// Lets the promotion of west wait for a lease of an hour. Of east, only the first node runs, and knows of it.

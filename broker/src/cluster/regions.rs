@@ -205,9 +205,14 @@ impl Status {
 
     /// Returns the lag of the region of this node in milliseconds, if it is a standby that has caught up.
     pub(crate) fn own_lag(&self) -> Option<u64> {
-        let all = self.with_regions()?;
-        let name = all.nodes.get(&all.me)?.region_name()?;
+        let name = self.own_region()?;
         self.regions().regions.into_iter().find(|region| region.name == name)?.lag_millis
+    }
+
+    /// Returns the region of this node, if the cluster has an active one.
+    fn own_region(&self) -> Option<String> {
+        let all = self.with_regions()?;
+        Some(all.nodes.get(&all.me)?.region_name()?.to_owned())
     }
 
     /// Returns the running nodes that lack the label with their region, by their names.
@@ -304,8 +309,8 @@ impl Status {
         let Active { name, is_promoting, .. } = self.active_region.get()?;
         let to_do = match self.active_region.has_record() {
             true if self.running_in(&name).next().is_none() => format!(
-                "No node of {name} answers. Start them. If they are gone for good, run `hermod region promote` for a region \
-                 that runs"
+                "No node of {name} answers. Start them. If they are gone for good, run `hermod region promote {}`",
+                shell(&self.own_region().unwrap_or_else(|| "REGION".to_owned()))
             ),
             true => format!("It completes by itself. `hermod region promote {}` shows what it waits for", shell(&name)),
             false => format!("If `hermod region promote {}` has ended, repeat it", shell(&name)),
