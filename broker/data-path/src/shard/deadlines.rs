@@ -6,6 +6,7 @@ use super::isolation::isolate;
 use crate::machine::output::OutputShare;
 use crate::records::counters;
 use crate::records::refusals::Reason;
+use base_types::Clock;
 use inbox_api::WillFate;
 use mqtt_codec::ReasonCode;
 use mqtt_session::Event;
@@ -13,6 +14,8 @@ use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
+/// Interval at which the end of a login is compared with the date, in case that was corrected.
+const CHECK_DATE_EVERY: Duration = Duration::from_secs(60);
 /// Time after which a client that reads nothing of its output is disconnected.
 const STUCK_AFTER: Duration = Duration::from_secs(60);
 
@@ -28,8 +31,8 @@ impl Conn {
     }
 
     /// Returns whether the login of the client has ended, for example because its token has expired.
-    fn is_login_over(&self, now: Instant) -> bool {
-        self.is_open() && self.identity.valid_until.is_some_and(|at| at <= now)
+    fn is_login_over(&self, now: Instant, calendar: &dyn Clock) -> bool {
+        self.is_open() && self.identity.valid_until.is_some_and(|(at, date)| at <= now || date <= calendar.wall())
     }
 
     /// Returns the event that ends the connection because the login has ended.
@@ -46,7 +49,7 @@ impl Conn {
         let reading = self.input.throttle.next_start(now);
         let writing = if self.output.outbox.is_empty() { None } else { self.output.throttle.next_start(now) };
         let ping = self.output.ping_due.filter(|_| self.is_open());
-        let login = self.identity.valid_until.filter(|_| self.is_open());
+        let login = self.identity.valid_until.filter(|_| self.is_open()).map(|(at, _)| at.min(now + CHECK_DATE_EVERY));
         let trim = OutputShare::is_long_queue(self.session.queue_memory()).then(|| now + TRIM_EVERY);
         [self.session_deadline(), login, self.stuck_at(), reading, writing, ping, trim].into_iter().flatten().min()
     }
@@ -105,7 +108,7 @@ impl Shard {
         } else if is_packet_late {
             let event = conn.borrow_mut().packet_is_late();
             self.dispatch_to(conn, event);
-        } else if conn.borrow().is_login_over(now) {
+        } else if conn.borrow().is_login_over(now, &*self.node.calendar) {
             let event = conn.borrow_mut().login_is_over();
             self.dispatch_to(conn, event);
         } else if conn.borrow().session_deadline().is_some_and(|at| at <= now) {

@@ -44,7 +44,8 @@ pub(super) struct Identity {
     /// Identity by which the permissions are found, once the client id is known.
     pub(super) principal: Option<Principal>,
     /// Time at which the login ends, and with it the connection, unless the client authenticates again before.
-    pub(super) valid_until: Option<Instant>,
+    /// It is kept as a date too, which can be corrected meanwhile.
+    pub(super) valid_until: Option<(Instant, WallMs)>,
     pub(super) login_start: LoginStart,
     /// Whether the client id is registered for this connection.
     pub(super) is_claimed: bool,
@@ -391,7 +392,8 @@ impl Shard {
             }
         }
         let valid_for = until.map(|until| Duration::from_millis(until.0.saturating_sub(self.node.calendar.wall().0)));
-        conn.identity.valid_until = valid_for.and_then(|valid_for| self.node.clock.now().checked_add(valid_for));
+        conn.identity.valid_until =
+            valid_for.and_then(|valid_for| self.node.clock.now().checked_add(valid_for)).zip(until);
         Ok(AuthOutcome::Accept { client_id, data, response_information })
     }
 

@@ -218,6 +218,15 @@ async fn tokens_and_bans_end_by_the_date_after_it_was_corrected() {
 }
 
 #[tokio::test]
+async fn a_connection_ends_if_a_corrected_date_shows_that_its_login_is_over() {
+    let cluster = start(true).await;
+    let mut device = cluster.connect(0, Connect { keep_alive: 0, ..with_method("badge:ann:3600000") }).await;
+    cluster.correct_date(Duration::from_secs(7200));
+    cluster.skip(Duration::from_secs(61));
+    assert_eq!(reason(&mut device).await, ReasonCode::MaximumConnectTime);
+}
+
+#[tokio::test]
 async fn a_will_counts_although_the_badge_of_its_client_is_gone() {
     let cluster = start(true).await;
     let mut reader = cluster.connect(0, with_badge(clean(Version::V5, "reader"), "badge:eve")).await;
