@@ -293,6 +293,17 @@ impl Nodes {
         let new: BTreeSet<_> =
             edits.iter().zip(&rows).filter(|(_, row)| row.is_none()).map(|(edit, _)| &edit.name).collect();
         editor.check_room(Table::Users, new.len() as u64)?;
+        let is_too_new = |edit: &&UserEdit| {
+            edit.password_hash
+                .as_ref()
+                .is_some_and(|Hidden(hash)| Account::new(hash, None).is_ok_and(|it| it.needs_0_4()))
+        };
+        if self.host.log_format().writes() < metadata_store::LOG_FORMAT
+            && let Some(UserEdit { name, .. }) = edits.iter().find(is_too_new)
+        {
+            let why = format!("a node of the cluster may run a release that can't read the password hash of {name:?}");
+            return Err(AskError::conflict(format!("{why}; upgrade all nodes")));
+        }
         let tenant = tenant.clone();
         blocking(move || {
             let accounts = rows.iter().map(|row| Account::from_json(&row.as_ref()?.value));
