@@ -72,7 +72,7 @@ fn header(text: &str) -> Option<(usize, char)> {
     let separator = |line: &str| {
         let has_name =
             |sign: &char| line.split(*sign).any(|name| ["user_id", "password_hash"].contains(&&*field_name(name)));
-        [',', ';', '\t', '|'].into_iter().find(has_name)
+        [',', ';', '\t', '|'].into_iter().find(has_name).filter(|_| !line.starts_with("# "))
     };
     text.lines().take(TITLE_LINES_MAX + 1).enumerate().find_map(|(above, line)| Some((above, separator(line)?)))
 }
@@ -282,6 +282,12 @@ mod tests {
         assert!(is_one(text), "{text}");
         let users = read(text, Some(&"md5-prefix".parse().unwrap()), drop)?;
         Ok(users.into_iter().map(|user| (user.name, user.is_superuser)).collect())
+    }
+
+    #[test]
+    fn a_comment_in_a_users_file_is_no_header() {
+        assert!(!is_one("# columns: user id, password hash\nann:$7$101$c2FsdA==$aGFzaA==\n"));
+        assert!(is_one("#,user_id,password_hash\n"));
     }
 
     #[test]
