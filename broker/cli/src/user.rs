@@ -78,7 +78,7 @@ enum UserCommand {
         #[arg(short, long, value_name = "FILE")]
         file: Option<PathBuf>,
     },
-    /// Import users into the cluster from a Hermod, Mosquitto or EMQX file, replacing any with the same name
+    /// Import users from a Hermod, Mosquitto or EMQX file. Existing users get the new password and keep their rules
     Import {
         /// Users file, EMQX CSV or JSON file, or the output of `emqx eval 'ets:tab2list(emqx_authn_mnesia)'`
         users: PathBuf,
