@@ -41,7 +41,7 @@ pub(crate) use alarms::{
 pub(crate) use balancer_changes::BalancerChange;
 pub(crate) use balancer_settings::BalancerChangeError;
 pub(crate) use certificates::NodeCertificates;
-pub(crate) use clock::{follow as follow_clocks, serve as serve_clock};
+pub(crate) use clock::{confirm_downtime, follow as follow_clocks, serve as serve_clock};
 pub(crate) use control::Control;
 pub(crate) use dead_nodes::run_dead_nodes;
 pub(crate) use facts::is_draining;

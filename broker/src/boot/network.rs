@@ -28,6 +28,7 @@ impl Network {
         };
         let (rpc, certificates) = cluster::listen(me, config, sockets.tcp).await?;
         cluster::serve_clock(&clock, &*rpc);
+        cluster::confirm_downtime(&clock, &rpc, &loaded.config.data_dir).await;
         let gossip = cluster::start_gossip(me, config, &rpc, sockets.udp).await?;
         let cluster = InCluster { env: config.env.clone(), rpc: Arc::clone(&rpc), gossip };
         Ok(Self { mesh: rpc, clock, cluster: Some(cluster), certificates: certificates.map(Arc::new) })

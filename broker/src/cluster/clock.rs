@@ -4,15 +4,18 @@
 //! node asks all others for their time and uses the median. Two nodes outvote a third one that starts with a wrong
 //! clock. A wall clock that is set while its node runs has no effect, see [`RunningClock`].
 
+use super::known_nodes::{KnownNodesFile, LastSeen};
 use base_cluster::Members;
-use base_rpc::{Handler, Lane, Mesh, Reply, Service};
+use base_rpc::{Handler, Lane, Mesh, Reply, Rpc, Service};
 use base_types::{Clock, NodeId, NodeRun};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use hermod_data_path::machine::clock::RunningClock;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
@@ -27,6 +30,10 @@ const DEADLINE: Duration = Duration::from_millis(500);
 const CLOSE: i64 = 2_000;
 /// Smallest correction of this node's time, in milliseconds.
 const STEP: i64 = 50;
+/// Longest downtime that a starting node believes without asking, in milliseconds. Its clock can be ahead by as much.
+const TRUSTED_DOWNTIME: i64 = 60_000;
+/// Time for which a starting node waits for another one to confirm a longer downtime.
+const CONFIRMED_WITHIN: Duration = Duration::from_secs(3);
 
 /// Clock readings of a node, in milliseconds. The answers of several nodes arrive at different moments. To compare
 /// them, the asking node converts all but `age` to the moment at which it was started itself.
@@ -42,9 +49,39 @@ struct Reading {
     common: Option<i64>,
 }
 
+impl Reading {
+    fn of(clock: &RunningClock) -> Self {
+        let running = clock.running();
+        Self { epoch: clock.epoch(), wall: clock.own_wall() - running, age: running, common: clock.common_wall() }
+    }
+}
+
 /// Answers other nodes that ask for the time of this node.
 pub(crate) fn serve(clock: &Arc<RunningClock>, mesh: &dyn Mesh) {
     mesh.serve(Service::CLOCK, Arc::new(ClockService(Arc::clone(clock))));
+}
+
+/// Corrects the clock of a starting node, if it has been down for long by its own account. Call it before the stores
+/// open: the only voter of a range would expire sessions at once.
+pub(crate) async fn confirm_downtime(clock: &Arc<RunningClock>, rpc: &Arc<Rpc>, data_dir: &Path) {
+    if clock.downtime() > TRUSTED_DOWNTIME {
+        let known = KnownNodesFile::open(data_dir).nodes().all();
+        let peers = known.values().filter(|node| node.addr.port() != 0 && node.last_seen != LastSeen::Gone);
+        let peers = peers.inspect(|node| rpc.set_peer(node.run, node.addr)).map(|node| node.run.node);
+        adopt_first_answers(clock, &(Arc::clone(rpc) as _), peers.collect()).await;
+    }
+}
+
+async fn adopt_first_answers(clock: &Arc<RunningClock>, mesh: &Arc<dyn Mesh>, peers: Vec<NodeId>) {
+    let deadline = Instant::now() + CONFIRMED_WITHIN;
+    while !peers.is_empty() && Instant::now() < deadline {
+        let mut readings = ask(clock, mesh, peers.clone()).await;
+        readings.push(Reading::of(clock));
+        match common_epoch(&readings) {
+            Some(epoch) => return clock.set_epoch(epoch),
+            None => tokio::time::sleep(AGAIN).await,
+        }
+    }
 }
 
 /// Keeps the time of this node at the median of all nodes' times, until `stop` is cancelled.
@@ -60,13 +97,7 @@ pub(crate) async fn follow(
         let peers: Vec<_> = now.live_peers().map(|member| member.run.node).collect();
         let more = peers.len() > 1;
         let mut readings = ask(&clock, &mesh, peers).await;
-        let running = clock.running();
-        let own = Reading {
-            epoch: clock.epoch(),
-            wall: clock.own_wall() - running,
-            age: running,
-            common: clock.common_wall(),
-        };
+        let own = Reading::of(&clock);
         let is_complete = !more || readings.len() > 1;
         // A node that has just started takes the result from any peer, without waiting for a hanging one.
         if is_complete || own.common.is_none() {
@@ -254,6 +285,22 @@ mod tests {
         let wrong = Wrong::by(begin, HOUR);
         let date = Calendar(start_one(&hub, 3, &wrong, &[0, 3, 9]));
         until("the node has the right date", || error(&date, &wrong) < HOUR / 2).await;
+    }
+
+    #[tokio::test]
+    async fn a_long_downtime_counts_only_if_no_other_node_contradicts_it() {
+        let (begin, hub, directory) = (Instant::now(), MemHub::default(), tempfile::tempdir().unwrap());
+        let (right, stop) = (Wrong::by(begin, 0), CancellationToken::new());
+        let _others = start(&hub, &[0, 0].map(|error| Wrong::by(begin, error)));
+        stop.cancel();
+        RunningClock::open(Arc::clone(&right) as _, directory.path()).run(stop).await;
+        let mesh: Arc<dyn Mesh> = Arc::new(hub.enter(NodeRun { node: NodeId(3), incarnation: Incarnation(1) }));
+        for (peers, hours) in [([1, 2], 0), ([8, 9], 1)] {
+            let clock = RunningClock::open(Wrong::by(begin, HOUR) as _, directory.path());
+            assert!(clock.downtime() > TRUSTED_DOWNTIME);
+            adopt_first_answers(&clock, &mesh, peers.map(NodeId).to_vec()).await;
+            assert_eq!((error(&*clock, &right) + HOUR / 2) / HOUR, hours);
+        }
     }
 
     fn dated(wall: i64, common: Option<i64>) -> Reading {

@@ -33,6 +33,8 @@ pub struct RunningClock {
     /// Least time that the wall clock can have had when the node started, in milliseconds since 1970: what it had when
     /// the file was written.
     least_wall: i64,
+    /// Time that the wall clock has added since the file was written, in milliseconds.
+    downtime: i64,
     /// Whether somebody has set the wall clock since the node started.
     is_set: AtomicBool,
     /// Time that the wall clocks of most nodes had when this node started, in milliseconds since 1970; [`UNKNOWN`] if
@@ -87,14 +89,19 @@ impl RunningClock {
     pub fn open(own: Arc<dyn Clock>, data_dir: &Path) -> Arc<Self> {
         let file = data_dir.join("clock");
         let wall = millis(own.wall());
-        let (epoch, least_wall) = match std::fs::read_to_string(&file).ok().as_deref().and_then(parse) {
+        let (time, downtime, least_wall) = match std::fs::read_to_string(&file).ok().as_deref().and_then(parse) {
             // A wall clock that went backwards can't say how much time has passed.
-            Some((time, then)) => (time + (wall - then).max(0), wall.max(then)),
-            None => (wall, wall),
+            Some((time, then)) => (time, (wall - then).max(0), wall.max(then)),
+            None => (wall, 0, wall),
         };
-        let (start, epoch, is_set) = (own.now(), AtomicI64::new(epoch), AtomicBool::new(false));
+        let (start, epoch, is_set) = (own.now(), AtomicI64::new(time + downtime), AtomicBool::new(false));
         let (common_wall, last_date) = (AtomicI64::new(UNKNOWN), AtomicI64::new(UNKNOWN));
-        Arc::new(Self { own, start, epoch, least_wall, is_set, common_wall, last_date, file })
+        Arc::new(Self { own, start, epoch, least_wall, downtime, is_set, common_wall, last_date, file })
+    }
+
+    /// Returns the milliseconds by which this clock was advanced at the start, trusting the machine's wall clock.
+    pub fn downtime(&self) -> i64 {
+        self.downtime
     }
 
     /// Returns the milliseconds since the start of this node.
