@@ -239,13 +239,18 @@ fn add(node: &Node, new: &NewPassword, acl: Option<Value>) -> Result<(), CliErro
     let New { hash, generated } = new_password(new)?;
     node.post("/api/v1/users", &json!({ "name": name, "passwordHash": hash, "acl": acl }))?;
     output::line(format_args!("added {name:?} to the cluster{generated}"))?;
+    warn_if_in_file(node, name);
+    Ok(())
+}
+
+/// Warns that a change of the cluster's user may have no effect.
+fn warn_if_in_file(node: &Node, name: &str) {
     if is_in_file(node, name) {
         output::warn(format_args!(
             "a users file of this node has {name:?} too; the cluster's user overrides it, except where `providers` lists \
              the file before clusterUsers or a listener omits clusterUsers. Remove the user from the file"
         ));
     }
-    Ok(())
 }
 
 /// Warns if a name looks like the login of a tenant's user.
@@ -262,11 +267,13 @@ fn change_password(node: &Node, new: &NewPassword) -> Result<(), CliError> {
     let name = &new.user.name;
     let New { hash, generated } = new_password(new)?;
     node.put("/api/v1/users", &json!({ "name": name, "passwordHash": hash }))?;
+    warn_if_in_file(node, name);
     output::line(format_args!("changed the password of {name:?} in the cluster{generated}"))
 }
 
 fn change_rules(node: &Node, name: &str, acl: &Value) -> Result<(), CliError> {
     node.put("/api/v1/users", &json!({ "name": name, "acl": acl }))?;
+    warn_if_in_file(node, name);
     output::print(describe(&read_answer(user(node, name)?)?))
 }
 
