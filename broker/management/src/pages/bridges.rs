@@ -161,6 +161,9 @@ pub(super) async fn act(api: Api, fields: Fields) -> Result<Next, Problem> {
             if old.is_some() && fields.given("exists").is_none() {
                 return Err(Problem::Conflict(format!("the bridge {name:?} already exists")));
             }
+            if old.is_none() && fields.given("exists").is_some() {
+                return Err(Problem::Conflict(format!("the bridge {name:?} was removed meanwhile")));
+            }
             if old.is_some_and(|old| old.has_password)
                 && fields.get("password").is_empty()
                 && fields.given("forget").is_none()
