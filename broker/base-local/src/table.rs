@@ -32,12 +32,16 @@ pub(crate) fn listening() -> impl Iterator<Item = Socket> {
     listening("/proc/net/tcp").chain(listening("/proc/net/tcp6"))
 }
 
-/// Returns the inodes of the Unix stream sockets that were accepted at a path. Their clients' ends have no path.
+/// Returns the inodes of the Unix stream sockets that were accepted at a path. Their clients' ends have no path,
+/// but may have an abstract name. Leaves out the socket at which Firefox connects to itself.
 pub(crate) fn accepted_at_paths() -> impl Iterator<Item = u64> {
-    text_lines("/proc/net/unix").filter_map(|line| match line.split_ascii_whitespace().collect::<Vec<_>>()[..] {
-        [_, _, _, _, STREAM, CONNECTED, inode, path, ..] if path.starts_with('/') => inode.parse().ok(),
-        _ => None,
-    })
+    text_lines("/proc/net/unix").filter_map(|line| accepted_at_path(&line))
+}
+
+fn accepted_at_path(line: &str) -> Option<u64> {
+    let words: Vec<&str> = line.split_ascii_whitespace().collect();
+    let &[_, _, _, _, STREAM, CONNECTED, inode, path, ..] = words.as_slice() else { return None };
+    inode.parse().ok().filter(|_| !path.starts_with('@') && !path.contains("/wayland-proxy-"))
 }
 
 fn lines(path: &str) -> impl Iterator<Item = Socket> + use<> {
@@ -79,6 +83,18 @@ fn address(text: &str) -> Option<SocketAddr> {
 #[cfg(all(test, target_endian = "little"))]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_unix_sockets_with_a_path_for_other_programs_count_as_accepted() {
+        let accepted =
+            |state, path| accepted_at_path(&format!("0000: 00000003 00000000 00000000 0001 {state} 47 {path}"));
+        assert_eq!(["/run/nginx.sock", "proxy.sock"].map(|path| accepted("03", path)), [Some(47); 2]);
+        assert_eq!(
+            ["", "@1f/bus/client", "/run/user/1000/wayland-proxy-7"].map(|path| accepted("03", path)),
+            [None; 3]
+        );
+        assert_eq!(accepted("01", "/tmp/SingletonSocket"), None, "it only listens");
+    }
 
     #[test]
     fn lines_of_both_tables_are_read() {
