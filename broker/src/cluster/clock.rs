@@ -34,6 +34,8 @@ const STEP: i64 = 50;
 const TRUSTED_DOWNTIME: i64 = 60_000;
 /// Time for which a starting node waits for another one to confirm a longer downtime.
 const CONFIRMED_WITHIN: Duration = Duration::from_secs(3);
+/// Time by which a node must be older than a starting one to decide alone, in milliseconds.
+const ESTABLISHED: i64 = 10_000;
 
 /// Clock readings of a node, in milliseconds. The answers of several nodes arrive at different moments. To compare
 /// them, the asking node converts all but `age` to the moment at which it was started itself.
@@ -76,8 +78,10 @@ async fn adopt_first_answers(clock: &Arc<RunningClock>, mesh: &Arc<dyn Mesh>, pe
     let deadline = Instant::now() + CONFIRMED_WITHIN;
     while !peers.is_empty() && Instant::now() < deadline {
         let mut readings = ask(clock, mesh, peers.clone()).await;
+        // A single node that is starting too may be the one with the wrong clock.
+        let is_reliable = readings.len() > 1 || readings.iter().any(|it| it.age > clock.running() + ESTABLISHED);
         readings.push(Reading::of(clock));
-        match common_epoch(&readings) {
+        match common_epoch(&readings).filter(|_| is_reliable) {
             Some(epoch) => return clock.set_epoch(epoch),
             None => tokio::time::sleep(AGAIN).await,
         }
@@ -288,14 +292,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_long_downtime_counts_only_if_no_other_node_contradicts_it() {
+    async fn a_long_downtime_is_outvoted_by_two_nodes_but_not_by_one_that_is_starting_too() {
         let (begin, hub, directory) = (Instant::now(), MemHub::default(), tempfile::tempdir().unwrap());
         let (right, stop) = (Wrong::by(begin, 0), CancellationToken::new());
         let _others = start(&hub, &[0, 0].map(|error| Wrong::by(begin, error)));
         stop.cancel();
         RunningClock::open(Arc::clone(&right) as _, directory.path()).run(stop).await;
         let mesh: Arc<dyn Mesh> = Arc::new(hub.enter(NodeRun { node: NodeId(3), incarnation: Incarnation(1) }));
-        for (peers, hours) in [([1, 2], 0), ([8, 9], 1)] {
+        for (peers, hours) in [([1, 2], 0), ([1, 9], 1)] {
             let clock = RunningClock::open(Wrong::by(begin, HOUR) as _, directory.path());
             assert!(clock.downtime() > TRUSTED_DOWNTIME);
             adopt_first_answers(&clock, &mesh, peers.map(NodeId).to_vec()).await;
