@@ -277,7 +277,7 @@ impl Status {
             let votes = ranges.iter().filter(|range| range.voters.values().any(|home| own.contains(&Member(home.0))));
             let copy = agent.copy_in(name, &stores);
             let missing = copy.as_ref().err().into_iter().flatten();
-            let copy = copy.as_ref().ok().filter(|copy| state != RegionState::Active && copy.lag_millis.is_some());
+            let copy = copy.as_ref().ok().filter(|_| state != RegionState::Active);
             Region {
                 name: name.clone(),
                 state: state.name().to_owned(),
