@@ -230,15 +230,18 @@ impl Inner {
             off_thread(move || stopped.complete().and_then(|()| data.flush())).await.map_err(joined)??;
             self.shared.writer.write(vec![Change::Delete(slot_key(Slot(counter), COMPLETING))]).await
         };
-        match completed.await {
-            Ok(()) => {}
-            Err(error) if is_no_space(&error) || self.shared.is_disk_full() => {
-                self.incomplete.lock().insert(counter);
-                tracing::warn!(%range, %replica, %error, "an archived replica {INCOMPLETE}");
-            }
-            Err(error) => {
-                tracing::warn!(%range, %replica, %error, "could not apply the last log entries to an archived replica, so its archive lacks them");
-            }
+        if let Err(error) = completed.await {
+            self.note_incomplete(range, replica, &error);
+        }
+    }
+
+    /// Reports an archive that lacks its last log entries. Unless a restart can mend that, it stays readable.
+    fn note_incomplete(&self, range: RangeId, replica: ReplicaId, error: &KvError) {
+        if is_no_space(error) || self.shared.is_disk_full() {
+            self.incomplete.lock().insert(replica.counter);
+            tracing::warn!(%range, %replica, %error, "an archived replica {INCOMPLETE}");
+        } else {
+            tracing::warn!(%range, %replica, %error, "could not apply the last log entries to an archived replica, so its archive lacks them");
         }
     }
 
@@ -251,9 +254,7 @@ impl Inner {
             {
                 match Stopped::open(&self.shared, client.spec.store, Slot(counter), coproc).await {
                     Ok(stopped) => self.complete_stopped(stopped, range, counter).await,
-                    Err(error) => {
-                        tracing::warn!(store, %range, %error, "could not open an archived replica, so its archive lacks the last log entries")
-                    }
+                    Err(error) => self.note_incomplete(range, ReplicaId { store: self.shared.store, counter }, &error),
                 }
             }
         }
