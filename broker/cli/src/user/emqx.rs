@@ -72,7 +72,10 @@ fn header(text: &str) -> Option<(usize, char)> {
     let separator = |line: &str| {
         let has_name =
             |sign: &char| line.split(*sign).any(|name| ["user_id", "password_hash"].contains(&&*field_name(name)));
-        [',', ';', '\t', '|'].into_iter().find(has_name).filter(|_| !line.starts_with("# "))
+        [',', ';', '\t', '|']
+            .into_iter()
+            .find(has_name)
+            .filter(|sign| line.strip_prefix('#').is_none_or(|rest| rest.starts_with(*sign)))
     };
     text.lines().take(TITLE_LINES_MAX + 1).enumerate().find_map(|(above, line)| Some((above, separator(line)?)))
 }
@@ -287,6 +290,7 @@ mod tests {
     #[test]
     fn a_comment_in_a_users_file_is_no_header() {
         assert!(!is_one("# columns: user id, password hash\nann:$7$101$c2FsdA==$aGFzaA==\n"));
+        assert!(!is_one("#columns: user id, password hash\n"));
         assert!(is_one("#,user_id,password_hash\n"));
     }
 
