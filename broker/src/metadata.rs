@@ -3,6 +3,7 @@
 //! the node's conditions, and to the files of earlier releases.
 
 mod damage;
+pub(crate) mod deletion_record;
 pub(crate) mod enabled;
 mod gossiped;
 pub(crate) mod losses;

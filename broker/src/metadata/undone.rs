@@ -1,8 +1,8 @@
 //! Names the changes that a recovery has undone, by comparing this node's archives with the current rows.
 
+use super::deletion_record::is_record;
 use super::enabled::{ENABLED, disables};
 use super::{CHECK_INTERVAL, Metadata, STORE};
-use crate::services::deleted_data::is_record;
 use base_kv_api::recovery::{Archive, Fork};
 use base_kv_api::{KvError, ReplicaId};
 use base_types::TenantId;

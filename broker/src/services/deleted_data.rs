@@ -1,6 +1,7 @@
 //! Records which data the deletion of a tenant has removed, so that no recovery of another store brings it back.
 
 use super::errors::refused;
+use crate::metadata::deletion_record::{is_record, record_key};
 use base_kv_api::RangeId;
 use base_types::{ClientKey, TenantId};
 use hermod_data_path::delivery::node::Node;
@@ -14,9 +15,6 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 use stream_api::Stream;
 use tracing::{error, warn};
-
-/// Name of a tenant's row in [`Table::Deletions`] whose value is a [`Record`].
-const NAME: &str = "data";
 
 /// Facts that tell the data of a deleted tenant from that of a later one with its name.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -83,11 +81,6 @@ pub(super) fn records(rows: &[(Key, Row)]) -> HashMap<TenantId, Record> {
     rows.filter_map(|(key, row)| Some((key.tenant.clone(), serde_json::from_str(&row.value).ok()?))).collect()
 }
 
-/// Returns whether a row has numbers that mean nothing to another cluster.
-pub(crate) fn is_record(key: &Key) -> bool {
-    key.table == Table::Deletions && key.name == NAME
-}
-
 /// Refuses a request for a tenant whose record is damaged, because its data may be that of the deleted one (P8).
 pub(crate) fn refuse_if_damaged(node: &Node, tenant: &TenantId) -> Result<(), AskError> {
     if !node.tenants.has_damaged_deletion(tenant) {
@@ -127,7 +120,7 @@ pub(crate) fn accept_question(node: &Node, question: Question) -> Result<(Tenant
 /// Records that a tenant has no session below the numbers that these Raft groups have `counted`, and no other data
 /// before this generation. Only this replaces a damaged record, because the tenant has no data left now.
 pub(crate) fn record(draft: &mut Draft<'_>, tenant: &TenantId, counted: (&[RangeId], &DeletedBelow), generation: u32) {
-    let key = Key::new(Table::Deletions, tenant, NAME);
+    let key = record_key(tenant);
     let mut all = draft.get(&key).map_or_else(Record::default, |row| {
         serde_json::from_str(&row.value).unwrap_or_else(|_| {
             let (tenant, value) = (tenant.as_str(), &row.value);

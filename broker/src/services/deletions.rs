@@ -3,8 +3,8 @@
 //! A writer compares the deletions after each write with those at its start. If none is new, any later deletion begins
 //! after the write, and so removes its data.
 
-use super::deleted_data::is_record;
 use super::editor::{DELETED, REUSED, deletion_of};
+use crate::metadata::deletion_record::is_record;
 use base_types::{NodeId, TenantId, WallMs};
 use management::AskError;
 use metadata_store::{Key, Row, Scope, Store, Table, Version, View};

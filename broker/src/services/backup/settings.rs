@@ -426,7 +426,7 @@ mod tests {
                 Ok(())
             };
             Start::now(store.view(), false).with_settings(None, save).unwrap();
-            assert!(!saved.iter().any(|(key, _)| deleted_data::is_record(key)));
+            assert!(!saved.iter().any(|(key, _)| crate::metadata::deletion_record::is_record(key)));
         }
     }
 
