@@ -63,10 +63,12 @@ pub(crate) fn serve(clock: &Arc<RunningClock>, mesh: &dyn Mesh) {
     mesh.serve(Service::CLOCK, Arc::new(ClockService(Arc::clone(clock))));
 }
 
-/// Corrects the clock of a starting node, if it has been down for long by its own account. Call it before the stores
-/// open: the only voter of a range would expire sessions at once.
+/// Corrects the clocks of a starting node, if it has been down for long by its own account, or its wall clock has gone
+/// back. Call it before the stores open: the only voter of a range would expire sessions at once, and the API would
+/// accept expired tokens.
 pub(crate) async fn confirm_downtime(clock: &Arc<RunningClock>, rpc: &Arc<Rpc>, data_dir: &Path) {
-    if clock.downtime() > TRUSTED_DOWNTIME {
+    let own = Reading::of(clock);
+    if clock.downtime().max(own.epoch - own.wall) > TRUSTED_DOWNTIME {
         let known = KnownNodesFile::open(data_dir).nodes().all();
         let peers = known.values().filter(|node| node.addr.port() != 0 && node.last_seen != LastSeen::Gone);
         let peers = peers.inspect(|node| rpc.set_peer(node.run, node.addr)).map(|node| node.run.node);
@@ -78,13 +80,14 @@ async fn adopt_first_answers(clock: &Arc<RunningClock>, mesh: &Arc<dyn Mesh>, pe
     let deadline = Instant::now() + CONFIRMED_WITHIN;
     while !peers.is_empty() && Instant::now() < deadline {
         let mut readings = ask(clock, mesh, peers.clone()).await;
+        let own = Reading::of(clock);
         // A single node that is starting too may be the one with the wrong clock.
-        let is_reliable = readings.len() > 1 || readings.iter().any(|it| it.age > clock.running() + ESTABLISHED);
-        readings.push(Reading::of(clock));
-        match common_epoch(&readings).filter(|_| is_reliable) {
-            Some(epoch) => return clock.set_epoch(epoch),
-            None => tokio::time::sleep(AGAIN).await,
+        if readings.len() > 1 || readings.iter().any(|it| it.age > own.age + ESTABLISHED) {
+            clock.set_common_wall(common_wall(&own, false, &readings));
+            readings.push(own);
+            return clock.set_epoch(common_epoch(&readings).unwrap_or(own.epoch));
         }
+        tokio::time::sleep(AGAIN).await;
     }
 }
 
@@ -95,7 +98,8 @@ pub(crate) async fn follow(
     mut members: watch::Receiver<Arc<Members>>,
     stop: CancellationToken,
 ) {
-    let mut was_wrong = false;
+    let at_start = Reading::of(&clock);
+    let mut was_wrong = log_difference(at_start.common.map_or(0, |common| at_start.wall - common), false);
     loop {
         let now = Arc::clone(&members.borrow_and_update());
         let peers: Vec<_> = now.live_peers().map(|member| member.run.node).collect();
@@ -303,7 +307,8 @@ mod tests {
             let clock = RunningClock::open(Wrong::by(begin, HOUR) as _, directory.path());
             assert!(clock.downtime() > TRUSTED_DOWNTIME);
             adopt_first_answers(&clock, &mesh, peers.map(NodeId).to_vec()).await;
-            assert_eq!((error(&*clock, &right) + HOUR / 2) / HOUR, hours);
+            let errors = [error(&*clock, &right), error(&Calendar(clock), &right)];
+            assert_eq!(errors.map(|error| (error + HOUR / 2) / HOUR), [hours; 2]);
         }
     }
 
