@@ -105,6 +105,9 @@ impl ReplySink for PendingReply {
     }
 }
 
+/// Id of a pong that answers no ping.
+const UNASKED: u32 = u32::MAX;
+
 impl FrameHandler for Responder {
     fn on_read(&self) {
         if let Some(peer) = self.shared.peer(self.from.node) {
@@ -150,7 +153,12 @@ impl FrameHandler for Responder {
 
     /// Ends a connection that has been silent for too long. The calling node pings each quiet connection, so silence
     /// means that the calling node is gone.
-    fn on_tick(&mut self, activity: Activity, _: &mut VecDeque<Frame>) -> Result<(), ConnectionError> {
+    fn on_tick(&mut self, activity: Activity, out: &mut VecDeque<Frame>) -> Result<(), ConnectionError> {
+        // On a slow link, the caller's ping waits behind a large message. It must not take this node for dead
+        // meanwhile.
+        if activity.read && !activity.written && out.is_empty() {
+            out.push_back(Frame::bare(Kind::Pong, UNASKED));
+        }
         self.silent_ticks = if activity.read || activity.written { 0 } else { self.silent_ticks + 1 };
         let is_silent = self.silent_ticks >= 4 * self.shared.timing.silent_pings;
         if is_silent { Err(ConnectionError::TimedOut) } else { Ok(()) }

@@ -126,6 +126,19 @@ async fn a_peer_that_goes_silent_is_noticed_and_calls_to_it_end() {
     assert_eq!(a.call(B, Lane::Data, Service::ADMIN, "y".into(), SOON).await, Ok("y".into()));
 }
 
+#[tokio::test]
+async fn a_peer_that_receives_a_large_message_over_a_slow_link_is_not_silent() {
+    let mut soon_silent = config(run(A, 1), secret("s"));
+    soon_silent.timing.silent_pings = 20;
+    let (a, b) = (Rpc::start(soon_silent).await.unwrap(), start(run(B, 1), secret("s")).await);
+    let received = Collected::serve(&*b, Service::RAFT);
+    // The message takes at least twice as long as the peer may be silent.
+    let way = Proxy::slow(b.local_addr(), Duration::from_millis(10)).await;
+    a.set_peer(b.me(), way.addr);
+    assert_eq!(a.call(B, Lane::Raft, Service::RAFT, vec![0; 400 << 10].into(), SOON).await, Ok(Bytes::new()));
+    assert_eq!(received.numbers(), [0]);
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn order_and_at_most_once_hold_while_connections_break() {
     let (a, b) = (start(run(A, 1), Security::Plain).await, start(run(B, 1), Security::Plain).await);
