@@ -18,7 +18,8 @@ use tokio::time::Instant;
 pub(crate) const CHUNKS_AT_ONCE: u8 = 16;
 /// Time after which a reply shows that chunks wait for the link or the disk. Other calls would wait behind them.
 const LATE: Duration = Duration::from_millis(500);
-const CHUNK_DEADLINE: Duration = Duration::from_secs(10);
+/// Time limit for a chunk. It suffices for 140 kbit/s.
+const CHUNK_DEADLINE: Duration = Duration::from_secs(30);
 
 /// Returns the time limit for the last chunk of a snapshot with this uncompressed size. The chunk is answered only when
 /// the snapshot is installed. Installing usually runs at 40 MB/s or more.

@@ -22,6 +22,7 @@ mod log_writer;
 mod machine;
 mod network;
 mod outgoing;
+mod pace;
 mod proposal;
 mod proposers;
 mod quarantine;

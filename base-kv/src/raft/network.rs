@@ -3,6 +3,7 @@
 use super::catch_up::{CatchUp, CatchUpRate};
 use super::heartbeats::Heartbeats;
 use super::outgoing::{Outgoing, Unsent};
+use super::pace::Pace;
 use super::wire::{self, Address, Refusal, kind};
 use super::{Fence, Host, Image, InSync, LeaderId, LogId, LogStore, Quarantine, Snapshot, Types, Vote};
 use crate::log_format::LogFormat;
@@ -26,6 +27,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
+use tokio::time::Instant;
 
 /// Network of a replica, which reaches the other replicas of its range over the [`Mesh`] of the node.
 #[derive(Clone)]
@@ -53,7 +55,7 @@ pub(crate) struct SharedNetwork {
     pub(crate) catch_up: CatchUpRate,
     pub(crate) quarantine: Quarantine,
     pub(crate) log_format: Arc<LogFormat>,
-    /// Time limit for an append request, including the fsync on the other node.
+    /// Time limit for an append request on a fast link, including the fsync on the other node.
     pub(crate) append_deadline: Duration,
 }
 
@@ -63,16 +65,15 @@ pub(crate) struct Peer {
     pub(super) node: NodeId,
     pub(super) peers: Peers,
     heartbeat: bool,
+    pace: Pace,
     /// Reason why the last attempt to send a snapshot failed, without its numbers; `None` if it succeeded.
     unsent: Option<String>,
     /// Last entry of a snapshot whose installation the replica has not confirmed.
     pub(super) offered: Option<LogId>,
 }
 
-/// Maximum number of append requests in flight to a replica. Together with `WINDOW_BYTES`, it limits how much waits to
-/// be written to that replica's Raft log.
+/// Maximum number of append requests in flight to a replica. [`Pace`] limits their size.
 const WINDOW: usize = 16;
-const WINDOW_BYTES: usize = 8 << 20;
 
 /// Reason why a call to another replica failed.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -143,20 +144,24 @@ impl RaftNetworkFactory<Types> for Peers {
     type Network = Peer;
 
     async fn new_client(&mut self, to: ReplicaId, host: &Host) -> Peer {
-        let address = Address { range: self.range, from: self.from, to };
         if let Some(in_sync) = &self.in_sync {
             in_sync.forget(to);
         }
-        Peer { address, node: host.0, peers: self.clone(), heartbeat: false, unsent: None, offered: None }
+        Peer::new(self, to, host)
     }
 
     async fn new_heartbeat_client(&mut self, to: ReplicaId, host: &Host) -> Peer {
-        let address = Address { range: self.range, from: self.from, to };
-        Peer { address, node: host.0, peers: self.clone(), heartbeat: true, unsent: None, offered: None }
+        Peer { heartbeat: true, ..Peer::new(self, to, host) }
     }
 }
 
 impl Peer {
+    fn new(peers: &Peers, to: ReplicaId, host: &Host) -> Self {
+        let (address, pace) =
+            (Address { range: peers.range, from: peers.from, to }, Pace::new(peers.network.append_deadline));
+        Self { address, node: host.0, peers: peers.clone(), heartbeat: false, pace, unsent: None, offered: None }
+    }
+
     /// Returns the network, or an error if the replica has left its Raft group for a recovery.
     fn network(&self) -> Result<&Arc<SharedNetwork>, Unreachable<Types>> {
         if self.peers.fence.is_closed() {
@@ -206,6 +211,7 @@ impl RaftNetworkV2<Types> for Peer {
             input: Some(input),
             pending: VecDeque::with_capacity(1),
             bytes: 0,
+            pace: &mut self.pace,
             ended: false,
             network,
             address,
@@ -289,10 +295,11 @@ fn last_of(request: &AppendEntriesRequest<Types>) -> Option<LogId> {
 }
 
 /// Append requests in flight to one replica. Their results are returned in order, and end with the first failure.
-struct Pipeline<S> {
+struct Pipeline<'p, S> {
     input: Option<S>,
     pending: VecDeque<InFlight>,
     bytes: usize,
+    pace: &'p mut Pace,
     ended: bool,
     network: Arc<SharedNetwork>,
     address: Address,
@@ -320,9 +327,10 @@ struct InFlight {
     prev: Option<LogId>,
     last: Option<LogId>,
     bytes: usize,
+    sent_at: Instant,
 }
 
-impl<S> Pipeline<S> {
+impl<S> Pipeline<'_, S> {
     /// Returns whether a request can be left out, because it only reports which entries are committed, and the next
     /// request follows at once. If that one does not come, the next heartbeat reports the same.
     fn can_wait(&self, request: &AppendEntriesRequest<Types>) -> bool {
@@ -339,7 +347,7 @@ impl<S> Pipeline<S> {
         } else if let Some(wait) = self.heartbeat {
             network.heartbeats.call(&network.mesh, self.node, body, wait, network.append_deadline)
         } else {
-            network.mesh.call(self.node, Lane::Raft, Service::RAFT, body, network.append_deadline)
+            network.mesh.call(self.node, Lane::Raft, Service::RAFT, body, self.pace.deadline())
         };
         let last = last_of(request);
         if let Some(catch_up) = self.catch_up.as_mut().filter(|_| !request.entries.is_empty()) {
@@ -347,7 +355,7 @@ impl<S> Pipeline<S> {
             catch_up.sent(&network.catch_up, bytes, index(request.leader_commit).saturating_sub(index(last)));
         }
         self.bytes += bytes;
-        self.pending.push_back(InFlight { reply, prev: request.prev_log_id, last, bytes });
+        self.pending.push_back(InFlight { reply, prev: request.prev_log_id, last, bytes, sent_at: Instant::now() });
     }
 
     /// Returns the result of the oldest append request in flight, once it has arrived.
@@ -356,20 +364,26 @@ impl<S> Pipeline<S> {
             return if self.input.is_none() { Poll::Ready(None) } else { Poll::Pending };
         };
         let Poll::Ready(replied) = front.reply.as_mut().poll(cx) else { return Poll::Pending };
-        let (prev, last) = (front.prev, front.last);
-        self.bytes -= front.bytes;
+        let InFlight { prev, last, bytes, sent_at, .. } = *front;
+        self.bytes -= bytes;
         self.pending.pop_front();
         let result = replied.map_err(Failed::from).and_then(|bytes| {
             let r = wire::read_reply(bytes)?;
             Ok(wire::read_append_reply(r, prev, last)?)
         });
+        match &result {
+            // The time of a request without entries says nothing about the bandwidth.
+            Ok(Ok(_)) if last != prev => self.pace.accepted(bytes, sent_at.elapsed()),
+            Err(Failed::Call(CallError::TimedOut { .. })) => self.pace.timed_out(),
+            _ => {}
+        }
         let partly = matches!(&result, Ok(Ok(upto)) if *upto != last);
         self.ended = partly || !matches!(result, Ok(Ok(_)));
         Poll::Ready(Some(result.map_err(|failed| failed.rpc())))
     }
 }
 
-impl<S: Stream<Item = AppendEntriesRequest<Types>> + Unpin> Stream for Pipeline<S> {
+impl<S: Stream<Item = AppendEntriesRequest<Types>> + Unpin> Stream for Pipeline<'_, S> {
     type Item = Result<AppendResult<Types>, RPCError<Types>>;
 
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
@@ -377,7 +391,7 @@ impl<S: Stream<Item = AppendEntriesRequest<Types>> + Unpin> Stream for Pipeline<
         if this.ended && this.held.is_none() {
             return Poll::Ready(None);
         }
-        while this.pending.len() < WINDOW && (this.bytes < WINDOW_BYTES || this.pending.is_empty()) {
+        while this.pending.len() < WINDOW && this.pace.has_room(this.bytes) {
             let Some(input) = &mut this.input else { break };
             if this.catch_up.as_mut().is_some_and(|catch_up| catch_up.poll_turn(cx).is_pending()) {
                 break;
@@ -442,7 +456,7 @@ mod tests {
     use crate::raft::{LogWriter, Slot};
     use base_rpc::{MemHub, Reply};
     use base_types::{Incarnation, NodeRun};
-    use futures_util::StreamExt;
+    use futures_util::{FutureExt, StreamExt};
     use openraft::EntryPayload;
     use std::sync::atomic::AtomicU64;
 
@@ -461,7 +475,7 @@ mod tests {
             catch_up: CatchUpRate::default(),
             quarantine: Quarantine::default(),
             log_format: Arc::new(LogFormat::new(None)),
-            append_deadline: Duration::from_secs(60),
+            append_deadline: Duration::from_millis(1600),
         };
         let disk: Arc<dyn Engine> = Arc::new(MemEngine::default());
         let writer = Arc::new(LogWriter::start(Arc::clone(&disk), Sync::Now, Arc::new(())).unwrap());
@@ -533,6 +547,43 @@ mod tests {
         assert!(tokio::time::timeout(limit, replies.next()).await.is_err());
         in_sync.set_leader(Some(LeaderId { term: 2, node_id: to }));
         assert!(matches!(tokio::time::timeout(limit, replies.next()).await, Ok(None)));
+    }
+
+    /// Starts node 2, which accepts each request once it has crossed a link of 1 Mbit/s.
+    fn slow_follower(hub: &MemHub) -> impl Mesh + use<> {
+        let (follower, busy_until) = (hub.enter(run(2)), parking_lot::Mutex::new(Instant::now()));
+        let accept = move |_: NodeRun, body: Bytes, reply: Reply| {
+            let mut busy_until = busy_until.lock();
+            *busy_until = (*busy_until).max(Instant::now()) + Duration::from_micros(8 * body.len() as u64);
+            let arrival = tokio::time::sleep_until(*busy_until);
+            tokio::spawn(arrival.map(|()| reply.send(wire::append_reply(&Ok(None)).freeze())));
+        };
+        follower.serve(Service::RAFT, Arc::new(accept));
+        follower
+    }
+
+    /// Sends `count` entries of this size as openraft does: after a failure, it continues at the first unconfirmed one.
+    async fn replicate(mut peers: Peers, count: usize, size: usize) {
+        let mut peer = peers.new_client(ReplicaId { store: 2, counter: 1 }, &Host(NodeId(2))).await;
+        let mut request = request(&peers, true);
+        request.entries[0].payload = EntryPayload::Normal(Proposal(vec![0; size].into()));
+        let mut left = count;
+        while left > 0 {
+            let input = futures_util::stream::iter(vec![request.clone(); left]);
+            let replies = peer.stream_append(input, RPCOption::new(Duration::from_secs(1))).await.unwrap();
+            left -= replies.filter(|reply| std::future::ready(reply.is_ok())).count().await;
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn ranges_that_share_a_slow_link_catch_up() {
+        for (ranges, count, size) in [(1, 400, 128 << 10), (10, 80, 128 << 10), (1, 50, 1 << 20)] {
+            let hub = MemHub::default();
+            let (peers, _follower) = (peers(&hub, Fence::new(None)), slow_follower(&hub));
+            let all = futures_util::future::join_all((0..ranges).map(|_| replicate(peers.clone(), count, size)));
+            let least = Duration::from_micros(8 * (ranges * count * size) as u64);
+            assert!(tokio::time::timeout(2 * least, all).await.is_ok(), "{ranges} ranges, entries of {size} bytes");
+        }
     }
 
     #[tokio::test]
