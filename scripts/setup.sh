@@ -19,6 +19,7 @@ e2fsprogs mkfs.ext4
 haproxy /usr/sbin/haproxy
 iproute2 ip
 libclang-dev /usr/lib/llvm-*/lib/libclang.so*
+libfaketime /usr/lib/*/faketime/libfaketimeMT.so.1
 libnginx-mod-stream /usr/lib/nginx/modules/ngx_stream_module.so
 mosquitto /usr/sbin/mosquitto
 mosquitto-clients mosquitto_pub

@@ -95,6 +95,8 @@ struct Member {
     stopped: bool,
     ports: Ports,
     disk: Option<Disk>,
+    /// Days by which the wall clock of the node is ahead.
+    days_ahead: i32,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -120,6 +122,12 @@ fn copy_folder(from: &Path, to: &Path) -> io::Result<()> {
         fs::remove_dir_all(to)?;
     }
     Tool::run("cp", &["-a", &from.to_string_lossy(), &to.to_string_lossy()]).map(drop)
+}
+
+/// Returns the path of the library that changes the wall clock of one process.
+fn faketime() -> io::Result<String> {
+    let path = format!("/usr/lib/{}-linux-gnu/faketime/libfaketimeMT.so.1", std::env::consts::ARCH);
+    if Path::new(&path).exists() { Ok(path) } else { Err(io::Error::other("libfaketime is missing; run `make setup`")) }
 }
 
 impl<'a> Cluster<'a> {
@@ -193,7 +201,7 @@ impl<'a> Cluster<'a> {
                 Some(_) => Ports { mqtt: free_port()?, tls: free_port()?, http: free_port()?, cluster: free_port()? },
             };
             let disk = if setup.disks { Some(Disk::new(1 << 30)?) } else { None };
-            nodes.push(Member { daemon: None, stopped: false, ports, disk });
+            nodes.push(Member { daemon: None, stopped: false, ports, disk, days_ahead: 0 });
         }
         Ok(Self { net, setup, directory: directory.to_owned(), nodes, recovery: None, more: String::new(), tls: None })
     }
@@ -301,9 +309,19 @@ impl<'a> Cluster<'a> {
             command.arg("-D").arg(format!("{store}_range_voter_count={}", self.setup.voters));
         }
         command.args(&self.setup.arguments);
+        let days = self.nodes[node].days_ahead;
+        if days != 0 {
+            command.env("LD_PRELOAD", faketime()?).env("FAKETIME", format!("{days:+}d"));
+            command.env("FAKETIME_DONT_FAKE_MONOTONIC", "1");
+        }
         self.nodes[node].daemon = Some(Daemon::spawn(&mut command, &self.log(node))?);
         self.nodes[node].stopped = false;
         Ok(())
+    }
+
+    /// Sets the days by which the wall clock of a node is ahead, from its next start on.
+    pub(super) fn skew_clock(&mut self, node: usize, days_ahead: i32) {
+        self.nodes[node].days_ahead = days_ahead;
     }
 
     /// Starts a node without a `clusterConfig`.

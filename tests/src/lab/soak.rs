@@ -8,6 +8,7 @@ mod awaited_import;
 mod bridge;
 mod catalog;
 mod certificates;
+mod clocks;
 mod commands;
 mod denied_wills;
 mod disasters;

@@ -4,7 +4,8 @@ use super::faults::FaultKind;
 use super::site::Site;
 use super::steps::Step;
 use super::{
-    access, accounting, bridge, denied_wills, disasters, maintenance, names, regions, revocations, streams, tenants,
+    access, accounting, bridge, clocks, denied_wills, disasters, maintenance, names, regions, revocations, streams,
+    tenants,
 };
 use Theme::{Access, Disasters, Maintenance, Queues, Regions, Streams};
 use std::io;
@@ -180,6 +181,7 @@ pub(super) static KINDS: &[Kind] = &[
         &[("disk", &["kept", "empty"]), ("gap", &["12", "0"])],
     ),
     action("restart-all", Maintenance, maintenance::restart_all, &[("gap", &["0", "2", "10"])]),
+    action("skew-clock", Maintenance, clocks::skew, &[("by", &["ahead", "behind"])]),
     action("rebalance", Maintenance, maintenance::rebalance, &[HOW]),
     action("backup", Disasters, disasters::back_up, &[HOW]),
     action(
