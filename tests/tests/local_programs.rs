@@ -81,7 +81,8 @@ fn a_proxy_of_the_nodes_user_needs_a_token_although_it_listens_at_no_tcp_port() 
     const PROXY: &str = "
 import os, socket, sys
 from urllib.request import urlopen
-family, address = (socket.AF_UNIX, sys.argv[3]) if sys.argv[1] == 'unix' else (socket.AF_INET, ('127.0.0.1', 0))
+names = {'unix': sys.argv[3], 'abstract': f'\\0hermod-test-{os.getpid()}'}
+family, address = (socket.AF_UNIX, names[sys.argv[1]]) if sys.argv[1] in names else (socket.AF_INET, ('127.0.0.1', 0))
 listener, client = socket.create_server(address, family=family), socket.socket(family)
 client.connect(listener.getsockname())
 accepted = listener.accept()[0]
@@ -97,7 +98,8 @@ else:
 ";
     let node = Node::start_default()?;
     let url = format!("http://{}/api/v1/clients", node.http());
-    for (accepts, wanted) in [("tcp", "HTTP Error 403"), ("unix", "HTTP Error 403"), ("none", "200\n")] {
+    let refused = "HTTP Error 403";
+    for (accepts, wanted) in [("tcp", refused), ("unix", refused), ("abstract", refused), ("none", "200\n")] {
         let mut proxy = Command::new("python3");
         let proxy = proxy.args(["-c", PROXY, accepts, &url]).arg(node.scratch().join("socket")).env("no_proxy", "*");
         let output = proxy.output()?;

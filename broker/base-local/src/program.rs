@@ -21,10 +21,12 @@ pub(crate) fn speaks_for_itself(inode: u64) -> bool {
     programs.sort_unstable_by(|a, b| b.cmp(a));
     let mut programs = programs.into_iter().map(directory_of).map(|program| (sockets(&program), program));
     let Some((sockets, program)) = programs.find(|(sockets, _)| sockets.contains(&inode)) else { return false };
+    let master = sockets_of_master(&program).unwrap_or_default();
     // A proxy needs a second socket.
-    sockets.len() == 1
-        || !serves_others(&sockets, &sockets_of_master(&program).unwrap_or_default(), &own)
-            && !table::accepted_at_paths().any(|inode| sockets.contains(&inode))
+    sockets.len() + master.len() == 1
+        || table::is_readable()
+            && !serves_others(&sockets, &master, &own)
+            && !table::accepted_unix_sockets().iter().any(|inode| sockets.contains(inode))
 }
 
 fn directory_of(process: u32) -> PathBuf {
@@ -49,13 +51,14 @@ fn sockets(program: &Path) -> BTreeSet<u64> {
     files.filter_map(inode).collect()
 }
 
-/// Returns whether a program with these sockets listens for other machines, or has a connection of another program that
-/// it or its `master` has accepted. Connections from this process, whose sockets are `own`, don't count: the node calls
-/// webhooks.
+/// Returns whether a program with these sockets or its `master` listens for other machines, or the program has a
+/// connection of another one that either has accepted. Connections from this process, whose sockets are `own`, don't
+/// count: the node calls webhooks.
 fn serves_others(sockets: &BTreeSet<u64>, master: &BTreeSet<u64>, own: &BTreeSet<u64>) -> bool {
     let is_held = |socket: &table::Socket| [sockets, master].iter().any(|held| held.contains(&socket.owner.inode));
     let listening: Vec<_> = table::listening().filter(is_held).collect();
-    if listening.iter().any(|socket| sockets.contains(&socket.owner.inode) && !socket.local.ip().is_loopback()) {
+    // The client may be gone already, so its connection is not needed as evidence.
+    if listening.iter().any(|socket| !socket.local.ip().is_loopback()) {
         return true;
     }
     if listening.is_empty() {

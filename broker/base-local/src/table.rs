@@ -1,9 +1,15 @@
 //! Reads the kernel's tables of sockets: `/proc/net/tcp`, `/proc/net/tcp6` and `/proc/net/unix`, see `proc_net(5)`.
 
 use crate::Owner;
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{BufRead, BufReader};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+
+// With `ProcSubset=pid`, systemd hides `/proc/net`, but not these paths.
+const TCP: &str = "/proc/self/net/tcp";
+const TCP6: &str = "/proc/self/net/tcp6";
+const UNIX: &str = "/proc/self/net/unix";
 
 /// State of a socket that accepts connections (`TCP_LISTEN`).
 const LISTEN: &str = "0A";
@@ -22,26 +28,43 @@ pub(crate) struct Socket {
 
 /// Returns all TCP sockets of this machine.
 pub(crate) fn sockets() -> impl Iterator<Item = Socket> {
-    lines("/proc/net/tcp").chain(lines("/proc/net/tcp6"))
+    lines(TCP).chain(lines(TCP6))
 }
 
 /// Returns the sockets that accept connections. They are at the beginning of the table, so this is quick even if the
 /// machine has many connections.
 pub(crate) fn listening() -> impl Iterator<Item = Socket> {
     let listening = |path| lines(path).take_while(|socket| socket.is_listening);
-    listening("/proc/net/tcp").chain(listening("/proc/net/tcp6"))
+    listening(TCP).chain(listening(TCP6))
 }
 
-/// Returns the inodes of the Unix stream sockets that were accepted at a path. Their clients' ends have no path,
-/// but may have an abstract name. Leaves out the socket at which Firefox connects to itself.
-pub(crate) fn accepted_at_paths() -> impl Iterator<Item = u64> {
-    text_lines("/proc/net/unix").filter_map(|line| accepted_at_path(&line))
+/// Returns whether this process may read the tables. Otherwise they seem empty.
+pub(crate) fn is_readable() -> bool {
+    [TCP, UNIX].into_iter().all(|path| text_lines(path).next().is_some())
 }
 
-fn accepted_at_path(line: &str) -> Option<u64> {
-    let words: Vec<&str> = line.split_ascii_whitespace().collect();
-    let &[_, _, _, _, STREAM, CONNECTED, inode, path, ..] = words.as_slice() else { return None };
-    inode.parse().ok().filter(|_| !path.starts_with('@') && !path.contains("/wayland-proxy-"))
+/// Returns the inodes of the Unix stream sockets that a program has accepted.
+pub(crate) fn accepted_unix_sockets() -> Vec<u64> {
+    accepted(&text_lines(UNIX).collect::<Vec<_>>())
+}
+
+/// An accepted socket has the name of its listener. A client's end has no path, but may have an abstract name of its
+/// own. Leaves out the socket at which Firefox connects to itself.
+fn accepted(lines: &[String]) -> Vec<u64> {
+    let named = lines.iter().filter_map(|line| match line.split_ascii_whitespace().collect::<Vec<_>>()[..] {
+        [_, _, _, _, STREAM, state, inode, name, ..] => Some((state == CONNECTED, inode, name)),
+        _ => None,
+    });
+    let (connected, listening): (Vec<_>, Vec<_>) = named.partition(|(is_connected, ..)| *is_connected);
+    let listening: BTreeSet<_> = listening.into_iter().map(|(.., name)| name).collect();
+    let is_accepted = |name: &str| {
+        if name.starts_with('@') { listening.contains(name) } else { !name.contains("/wayland-proxy-") }
+    };
+    connected
+        .into_iter()
+        .filter(|(.., name)| is_accepted(name))
+        .filter_map(|(_, inode, _)| inode.parse().ok())
+        .collect()
 }
 
 fn lines(path: &str) -> impl Iterator<Item = Socket> + use<> {
@@ -85,15 +108,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_unix_sockets_with_a_path_for_other_programs_count_as_accepted() {
-        let accepted =
-            |state, path| accepted_at_path(&format!("0000: 00000003 00000000 00000000 0001 {state} 47 {path}"));
-        assert_eq!(["/run/nginx.sock", "proxy.sock"].map(|path| accepted("03", path)), [Some(47); 2]);
-        assert_eq!(
-            ["", "@1f/bus/client", "/run/user/1000/wayland-proxy-7"].map(|path| accepted("03", path)),
-            [None; 3]
-        );
-        assert_eq!(accepted("01", "/tmp/SingletonSocket"), None, "it only listens");
+    fn only_unix_sockets_of_listeners_for_other_programs_count_as_accepted() {
+        let sockets = [
+            "03 1 /run/nginx.sock",
+            "03 2 proxy.sock",
+            "03 3 @proxy",
+            "01 4 @proxy",
+            "01 5 /tmp/SingletonSocket",
+            "03 6",
+            "03 7 @1f/bus/client",
+            "03 8 /run/user/1000/wayland-proxy-7",
+        ];
+        let lines = sockets.map(|socket| format!("0000: 00000003 00000000 00000000 0001 {socket}"));
+        assert_eq!(accepted(&lines), [1, 2, 3]);
     }
 
     #[test]
