@@ -303,7 +303,7 @@ impl Nodes {
             SwitchRegion { name } => self.switch_region(name).await?,
             LimitLag { seconds } => self.limit_lag(seconds).await?,
             StandbyLag => self.status.as_ref().and_then(|status| status.own_lag()),
-            PromoteRegion { name, is_dry_run } => self.promote_region(&name, is_dry_run).await?,
+            PromoteRegion { name, is_dry_run, term } => self.promote_region(&name, is_dry_run, term).await?,
             DeferWills => self.defer_wills().await?,
             Recoveries => self.recoveries().await?,
             AcknowledgeLoss => {

@@ -211,6 +211,21 @@ fn the_status_names_a_way_out_if_a_region_is_lost_during_its_promotion() -> io::
     until_says(&cluster, 0, "status", false, "If they are gone for good, run `hermod region promote east`")
 }
 
+#[test]
+fn a_waiting_command_does_not_override_the_later_promotion_of_another_region() -> io::Result<()> {
+    let (net, scratch) = (Net::loopback(3), TempDir::new()?);
+    let mut cluster = with_limited_lag(&net, scratch.path())?;
+    begin_endless_promotion(&mut cluster)?;
+    let mut waiting = cluster.command(2, &["region", "promote", "west", "--yes"])?;
+    wait_until("the command waits", LIMIT, || Ok(waiting.log().contains("waiting: ")))?;
+    launch(&mut cluster, 1, "region=east")?;
+    wait_until("east is promoted", LIMIT, || Ok(cluster.ask(0, "POST /api/v1/regions/east/promotion", "")?.0 == 200))?;
+    assert!(!waiting.wait(LIMIT)?.success());
+    assert!(waiting.log().contains("east has been promoted meanwhile"), "{}", waiting.log());
+    assert_eq!(cluster.json(2, "/api/v1/regions")?["active"], "east");
+    Ok(())
+}
+
 /// Lets the promotion of west wait for a lease of an hour. Of east, only the first node runs, and knows of it.
 fn begin_endless_promotion(cluster: &mut Cluster<'_>) -> io::Result<()> {
     until_says(cluster, 0, "region max-lag 1h", true, "")?;

@@ -172,6 +172,8 @@ questions! {
         name: String,
         /// Whether to report only what would be missing.
         is_dry_run: bool,
+        /// Term that the caller has based its decision on.
+        term: Option<u64>,
     } -> Promotion;
     /// Gives the clients of the lost region time to connect to the promoted one before their wills are published. The
     /// answer lists the ranges of the sessions for which the node has done this, because it leads them.

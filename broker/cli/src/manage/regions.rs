@@ -116,10 +116,12 @@ impl RegionArgs {
         if is_dry_run {
             return self.access.print(answer, |promotion| loss(name, &promotion));
         }
-        let question = format!("{}Should {name} take over?", loss(name, &read(answer.clone())?));
+        let planned: Promotion = read(answer.clone())?;
+        let question = format!("{}Should {name} take over?", loss(name, &planned));
         if !is_confirmed && !confirmed(&question, "--yes")? {
             return output::line("nothing was changed");
         }
+        let path = planned.term.map(|term| format!("{path}?term={term}")).unwrap_or(path);
         self.wait(|| {
             answer = api.post(&path, &Value::Null)?;
             let Promotion { obstacles, .. } = read(answer.clone())?;

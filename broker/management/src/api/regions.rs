@@ -33,10 +33,10 @@ pub(super) fn routes() -> [Route; 7] {
             .change(|_: NoQuery| ask::LimitLag { seconds: None }, describe_limit)
             .without_quorum(),
         Route::new(GET, "/regions/{name}/promotion", View, "Shows what would be missing after a promotion")
-            .ask_with(|OneRegion { name }| ask::PromoteRegion { name, is_dry_run: true }),
+            .ask_with(|OneRegion { name }| ask::PromoteRegion { name, is_dry_run: true, term: None }),
         Route::new(POST, "/regions/{name}/promotion", Administer, "Lets a standby region replace the lost active one")
-            .act(async |management, caller, OneRegion { name }| {
-                let question = ask::PromoteRegion { name: name.clone(), is_dry_run: false };
+            .act(async |management, caller, ToPromote { name, term }| {
+                let question = ask::PromoteRegion { name: name.clone(), is_dry_run: false, term };
                 let promotion = management.ask_here(question).await?;
                 // Callers repeat the request while the promotion waits, which changes nothing.
                 if promotion.has_begun || promotion.obstacles.is_empty() {
@@ -54,6 +54,16 @@ pub(super) fn routes() -> [Route; 7] {
 struct MaxLag {
     /// Lag or silence at which the active region stops serving, from 10 to 3600.
     seconds: u64,
+}
+
+/// Region to promote.
+#[derive(Debug, Deserialize, JsonSchema)]
+struct ToPromote {
+    /// Value of the label `region` on the nodes of the region.
+    name: String,
+    /// The `term` of the dry run. The request is refused if another region has been promoted since. Without it, a
+    /// repeated request overrides that promotion.
+    term: Option<u64>,
 }
 
 /// Region to which a request applies.

@@ -98,4 +98,7 @@ pub struct Promotion {
     /// Whether this request has begun the promotion, or begun it again with other replicas.
     #[serde(default)]
     pub has_begun: bool,
+    /// Number of the latest promotion of any region, or 0. Absent until all nodes run 0.4.0.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub term: Option<u64>,
 }

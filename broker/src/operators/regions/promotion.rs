@@ -8,7 +8,7 @@ use base_kv_api::balance::RegionState;
 use base_region::{CompleteCopy, Member, Needs, Obstacle, Refusal, Source};
 use base_types::NodeId;
 use management::AskError;
-use management::model::{Promotion, RangeSurvey, Regions};
+use management::model::{LastPromotion, Promotion, RangeSurvey, Regions};
 use management::words::{instant, shell};
 use region_agent::CommandError;
 use std::time::Duration;
@@ -80,19 +80,28 @@ fn not_begun(name: &str, error: CommandError) -> AskError {
 }
 
 impl Nodes {
-    /// Begins the promotion of a region unless it has begun, and returns what it still waits for.
-    pub(crate) async fn promote_region(&self, name: &str, is_dry_run: bool) -> Result<Promotion, AskError> {
+    /// Begins the promotion of a region unless it has begun, and returns what it still waits for. Yields to the
+    /// promotion of another region after the term `seen`.
+    pub(crate) async fn promote_region(
+        &self,
+        name: &str,
+        is_dry_run: bool,
+        seen: Option<u64>,
+    ) -> Result<Promotion, AskError> {
         let status = self.with_regions()?;
         if uses_setting(status) {
             return self.promote_by_setting(status, name, is_dry_run).await;
         }
         let (agent, site) = (&status.active_region.agent, self.site(status));
         let mut promotion = Promotion { last_change_millis: self.metadata.last_change(), ..Promotion::default() };
-        if self.has_to_begin(status, name)? {
+        let term = || Some(agent.with_record(|record| record.term.number));
+        if self.has_to_begin(status, name, seen)? {
             let outcome = match agent.pre_vote(&site, name).await {
-                Ok(copy) if is_dry_run => return Ok(with_recovery_point(promotion, copy.complete_before)),
+                Ok(copy) if is_dry_run => {
+                    return Ok(with_recovery_point(Promotion { term: term(), ..promotion }, copy.complete_before));
+                }
                 // The answers may show that another node has begun the promotion.
-                Ok(copy) if !self.has_to_begin(status, name)? || is_futile(status, name, &copy) => Ok(()),
+                Ok(copy) if !self.has_to_begin(status, name, seen)? || is_futile(status, name, &copy) => Ok(()),
                 Ok(_) => {
                     let outcome = agent.promote(&site, name).await;
                     // Other nodes may have stored a term that they have not confirmed.
@@ -111,6 +120,7 @@ impl Nodes {
                 outcome => outcome.map_err(|error| not_begun(name, error))?,
             }
         }
+        promotion.term = term();
         if !is_dry_run {
             promotion.obstacles.extend(obstacles(status, name));
         }
@@ -118,10 +128,14 @@ impl Nodes {
     }
 
     /// Returns whether a promotion of the region needs a new term, or has begun already.
-    fn has_to_begin(&self, status: &Status, name: &str) -> Result<bool, AskError> {
+    fn has_to_begin(&self, status: &Status, name: &str, seen: Option<u64>) -> Result<bool, AskError> {
         let (regions, active) = (status.regions(), &status.active_region);
         let (region, works) = (find(&regions, name)?, unavailable(status).is_empty() && !active.is_frozen());
         let Regions { active: Some(old), last_promotion, .. } = &regions else { return Err(no_standby(name)) };
+        let is_later = |last: &&LastPromotion| last.region != name && seen.is_some_and(|seen| last.term > seen);
+        if let Some(LastPromotion { region, .. }) = last_promotion.as_ref().filter(is_later) {
+            return Err(AskError::conflict(format!("{region} has been promoted meanwhile; see `hermod region`")));
+        }
         let waiting = active.agent.waiting();
         match () {
             () if old != name && works && !status.has_fork() => Err(still_works(&regions, old, name)),
