@@ -283,6 +283,23 @@ fn no_command_says_that_a_standby_node_may_stop_while_the_active_region_needs_it
 }
 
 #[test]
+fn new_standby_nodes_do_not_replace_an_old_one_while_another_node_is_down() -> io::Result<()> {
+    let (net, scratch) = (Net::loopback(6), TempDir::new()?);
+    let mut cluster = with_limited_lag(&net, scratch.path())?;
+    launch(&mut cluster, 3, "region=east")?;
+    until_says(&cluster, 0, "region max-lag 1h", true, "")?;
+    until_says(&cluster, 0, "can-stop n1", true, "yes")?;
+    cluster.kill(3)?;
+    [4, 5].into_iter().try_for_each(|node| launch(&mut cluster, node, "region=west"))?;
+    until_says(&cluster, 0, "can-stop n4", true, "yes")?;
+    until_says(&cluster, 0, "can-stop n5", true, "yes")?;
+    let (code, why) = cluster.run(0, &["can-stop", "n2"])?;
+    assert!(code != Some(0) && why.contains("start or evict the nodes that are down"), "{why}");
+    launch(&mut cluster, 3, "region=east")?;
+    until_says(&cluster, 0, "can-stop n2", true, "yes")
+}
+
+#[test]
 fn a_drain_does_not_wait_for_a_standby_node_to_take_a_vote() -> io::Result<()> {
     let (net, scratch) = (Net::loopback(3), TempDir::new()?);
     let cluster = with_limited_lag(&net, scratch.path())?;

@@ -106,6 +106,12 @@ impl Plan {
         Self { version, active: Some(active), phase: Phase::Moving, limit, roster, earlier: None }
     }
 
+    /// Returns whether some member has not stored the last change, so that quorums of the plan before it count too.
+    #[must_use]
+    pub fn is_joint(&self) -> bool {
+        self.earlier.is_some()
+    }
+
     /// Returns the rosters that quorums have to satisfy.
     pub(crate) fn rosters(&self) -> impl Iterator<Item = &Roster> {
         std::iter::once(&self.roster).chain(self.earlier.as_ref().map(|earlier| &earlier.roster))

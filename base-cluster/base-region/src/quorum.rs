@@ -78,6 +78,17 @@ impl Record {
         lowest.ok_or(None)
     }
 
+    /// Returns how many more of a region's running members can stop before it grants no leases, or `None` if too few
+    /// run already. Returns `usize::MAX` for a region that the leases don't depend on.
+    pub fn spare_members(&self, region: &str, runs: impl Fn(Member) -> bool) -> Option<usize> {
+        let mut least = usize::MAX;
+        for roster in self.counted_rosters().filter(|roster| members_of(roster, region).next().is_some()) {
+            let needed = self.lease_needs(region).of(members_of(roster, region).count());
+            least = least.min(members_of(roster, region).filter(|member| runs(*member)).count().checked_sub(needed)?);
+        }
+        Some(least)
+    }
+
     /// Returns whether the members for which `agrees` returns true may promote a region despite a lag limit.
     pub(crate) fn may_promote(&self, region: &str, agrees: impl Fn(Member) -> bool) -> bool {
         self.counted_rosters().all(|roster| {

@@ -155,26 +155,46 @@ impl Status {
         regions.into_values().collect()
     }
 
-    /// Returns how many standby nodes can fail before the limit for the lag stops the active region, if there is one.
-    pub(crate) fn spare_standby_nodes(&self) -> Option<usize> {
-        let Regions { active, regions, .. } = self.active_region.max_lag().map(|_| self.regions())?;
-        let standbys = regions.into_iter().filter(|it| Some(&it.name) != active.as_ref());
-        standbys.map(|it| usize::try_from(it.running.saturating_sub(it.nodes / 2 + 1)).unwrap_or(usize::MAX)).min()
+    /// Returns the record by which leases are granted. The setting of release 0.3.0 needs the same quorums, among the
+    /// nodes that gossip knows.
+    fn lease_record(&self) -> Record {
+        let mut record = self.active_region.agent.with_record(Record::clone);
+        if !record.is_in_use() {
+            (record.plan.active, record.plan.roster) = (self.active_region.get().map(|it| it.name), self.roster());
+        }
+        record
+    }
+
+    /// Returns how many nodes can fail before the limit for the lag stops the active region, if there is one.
+    pub(crate) fn spare_lease_nodes(&self) -> Option<usize> {
+        let (nodes, record) =
+            (self.active_region.max_lag().and_then(|_| self.with_regions())?.nodes, self.lease_record());
+        let runs = |member: Member| nodes.get(&NodeId(member.0)).is_some_and(is_running);
+        let regions = record.plan.roster.values().filter(|region| record.lease_needs(region) == Needs::Majority);
+        regions.map(|region| record.spare_members(region, runs).unwrap_or(0)).min()
     }
 
     /// Returns why the limit for the lag would stop the active region without `node` and the drained nodes.
     pub(crate) fn lacks_lease_without(&self, node: NodeId) -> Option<String> {
         let (limit, all) = (self.active_region.max_lag()?.as_secs(), self.with_regions()?);
-        // The limit applies to every other region, even if it votes because of `spreadVotersOver`.
-        let regions = [RegionState::Standby, RegionState::Voting].map(|state| self.nodes_of_regions(state));
-        let own = regions.into_iter().flatten().find(|nodes| nodes.contains(&node))?;
-        let stays = |id: &&NodeId| **id != node && all.nodes.get(id).is_some_and(|it| is_running(it) && !it.draining);
-        let name = all.nodes.get(&node).filter(|node| is_running(node))?.region_name()?;
-        if own.iter().filter(stays).count() * 2 <= own.len() {
+        let (name, record) =
+            (all.nodes.get(&node).filter(|node| is_running(node))?.region_name()?, self.lease_record());
+        let stays =
+            |Member(id)| id != node.0 && all.nodes.get(&NodeId(id)).is_some_and(|it| is_running(it) && !it.draining);
+        if record.lease_needs(name) == Needs::Majority && record.spare_members(name, stays).is_none() {
+            // New nodes count only once all members have stored the new roster.
+            let to_do = match record.plan.is_joint() {
+                true => "start or evict the nodes that are down in any region",
+                false => "start another node there",
+            };
             return Some(format!(
-                "the active region refuses all clients once most nodes of {name} have been silent for {limit} s; start \
-                 another node there, or run `hermod region max-lag off`"
+                "the active region refuses all clients once most nodes of {name} have been silent for {limit} s; {to_do}, \
+                 or run `hermod region max-lag off`"
             ));
+        }
+        // The limit applies to every other region, even if it votes because of `spreadVotersOver`.
+        if record.plan.active.as_deref() == Some(name) {
+            return None;
         }
         let (store, range) = self.last_copy_on(node, name)?;
         Some(format!(
@@ -351,16 +371,11 @@ impl Status {
         Some(Condition::NoLease.because(cause).of(format!("region {active}")).remedies(vec![to_do]))
     }
 
-    fn lacks_lease_of_others(&self, active: &str, regions: &[Region]) -> Option<Alarm> {
+    fn lacks_lease_of_others(&self, regions: &[Region]) -> Option<Alarm> {
         let (limit, nodes) = (self.active_region.max_lag()?, self.with_regions()?.nodes);
-        let mut record = self.active_region.agent.with_record(Record::clone);
-        if !record.is_in_use() {
-            // The setting of release 0.3.0 needs the same quorums, among the nodes that gossip knows.
-            (record.plan.active, record.plan.roster) = (Some(active.to_owned()), self.roster());
-        }
         let mut running = self.roster();
         running.retain(|member, _| nodes.get(&NodeId(member.0)).is_some_and(is_running));
-        lacks_lease(&record, &running, regions, limit)
+        lacks_lease(&self.lease_record(), &running, regions, limit)
     }
 
     /// Returns the regions if the cluster has an active one.
@@ -378,7 +393,7 @@ impl Status {
             found.push(Condition::RegionMissing.because(cause).remedies(vec![to_do]));
         }
         let regions = self.regions_in_use();
-        found.extend(self.lacks_lease_of_others(&name, &regions));
+        found.extend(self.lacks_lease_of_others(&regions));
         for region in regions.iter().filter(|region| region.state == RegionState::Standby.name()) {
             let cause = match region.lag_millis.map(Duration::from_millis) {
                 _ if region.running == 0 => "none of its nodes answers, so it gets no new data".to_owned(),

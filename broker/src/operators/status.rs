@@ -29,8 +29,8 @@ impl Nodes {
         let stores: Vec<StoreStatus> = STORES.into_iter().map(|store| self.store(store)).collect();
         let is_whole =
             |store: &StoreStatus| !store.ranges.is_empty() && store.ranges.iter().all(|range| range.available);
-        let of_standby = self.status.as_ref().and_then(|status| status.spare_standby_nodes());
-        let tolerates = stores.iter().map(|store| store.tolerates).chain(of_standby).min();
+        let of_leases = self.status.as_ref().and_then(|status| status.spare_lease_nodes());
+        let tolerates = stores.iter().map(|store| store.tolerates).chain(of_leases).min();
         let tolerates = tolerates.filter(|_| stores.iter().all(is_whole));
         let mut notes = self.status.as_ref().map(|status| status.notes()).unwrap_or_default();
         let spreading = |percent| Condition::Placement.because(format!("spreading sessions: {percent} %"));
