@@ -386,6 +386,18 @@ fn a_switch_is_refused_if_it_would_lock_a_tenant_out_or_never_end() -> io::Resul
 }
 
 #[test]
+fn the_status_says_why_a_switch_waits_for_a_disabled_balancer() -> io::Result<()> {
+    let (net, scratch) = (Net::loopback(2), TempDir::new()?);
+    let cluster = with_one_standby(&net, scratch.path())?;
+    until_says(&cluster, 0, "balancer disable ReplicaCntBalancer", true, "")?;
+    wait_until("the switch begins", LIMIT, || Ok(cluster.ask(0, "POST /api/v1/regions/west/switch", "")?.0 == 200))?;
+    let says = || Ok(cluster.run(1, &["status"])?.1.contains("only while ReplicaCntBalancer is enabled"));
+    wait_until("the status names the cause", LIMIT, says)?;
+    until_says(&cluster, 0, "balancer enable ReplicaCntBalancer", true, "")?;
+    until_says(&cluster, 1, "region switch west", true, "region west: active")
+}
+
+#[test]
 fn voting_sites_keep_serving_while_their_balancer_is_disabled() -> io::Result<()> {
     let (net, scratch) = (Net::loopback(2), TempDir::new()?);
     let mut cluster = with_one_standby(&net, scratch.path())?;

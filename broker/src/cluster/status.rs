@@ -19,7 +19,7 @@ use base_kv_balance::{Diagnosis, ProblemKind, RangeHealth, other_lineage, sees_o
 use base_rpc::{Lane, Mesh, Rpc};
 use base_types::{Incarnation, NodeId, NodeRun};
 use management::Condition;
-use management::model::Alarm;
+use management::model::{Alarm, Region};
 use management::words::{duration, now_millis};
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -93,9 +93,14 @@ impl Status {
                 .collect::<Vec<_>>()
         };
         let access = self.access_notes().into_iter();
+        let state = |region: Region| {
+            let votes = "; it still has votes, which move only while ReplicaCntBalancer is enabled";
+            let state = format!("{region}{}", if region.has_votes_to_give() { votes } else { "" });
+            Condition::RegionState.because(state).of(format!("region {}", region.name))
+        };
         let regions = self.regions_in_use().into_iter();
         regions
-            .map(|region| Condition::RegionState.because(region.to_string()).of(format!("region {}", region.name)))
+            .map(state)
             .chain(self.recovery().filter(|_| !self.active_region.is_frozen()))
             .chain(access)
             .chain(self.pair())
