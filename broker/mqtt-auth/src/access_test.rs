@@ -280,6 +280,14 @@ async fn guesses_are_limited_although_the_right_password_is_remembered() {
 }
 
 #[tokio::test]
+async fn the_password_of_an_unknown_user_is_not_tried_as_that_of_another() {
+    let files = Files::new(&[("ann", "secret")], None);
+    let (access, users) = (files.open(), Users::read(&files.directory.path().join("users")).unwrap());
+    assert!(login(&access, &connect(Some("anm"), "secret", THERE)).await.is_err());
+    assert!(!access.fingerprints.is_right(&access.fingerprints.of(users.hash("ann").unwrap(), b"secret")));
+}
+
+#[tokio::test]
 async fn a_remembered_password_counts_until_its_line_changes() {
     let files = Files::new(&[("ann", "secret"), ("bob", "other")], None);
     let access = files.open();

@@ -26,6 +26,9 @@ pub(crate) struct Passwords {
     verifier: Arc<Verifier>,
 }
 
+/// Password that is checked against another user's hash, so that an unknown name takes as long as a wrong password.
+const DECOY: &[u8] = b"no user has this name";
+
 /// Result of checking a password.
 pub(crate) enum Checked<T> {
     /// The client has sent no user name, or an unknown one.
@@ -57,7 +60,8 @@ impl Passwords {
             let Some(hash) = known.or_else(|| accounts.hash_near(name)) else {
                 return if accounts.has(name) { Checked::Wrong } else { Checked::UnknownUser };
             };
-            let is_right = match self.is_right(hash, password).await {
+            // A correct password is remembered, so the time of the refusal would confirm a guess for the neighbor.
+            let is_right = match self.is_right(hash, if known.is_some() { password } else { DECOY }).await {
                 // PBKDF2 and bcrypt can't tell zero bytes from the empty password.
                 Ok(is_right) => is_right && password.iter().any(|byte| *byte != 0),
                 Err(refusal) => return Checked::Refused(refusal),
