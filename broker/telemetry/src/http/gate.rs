@@ -348,7 +348,8 @@ impl Gate {
         let may_be_own = address.ip().to_canonical().is_loopback()
             && names_this_machine(headers)
             && !is_proxied(headers)
-            && other_page.is_none();
+            && other_page.is_none()
+            && !is_embedded_elsewhere(headers);
         // The check of the program takes the longest.
         if may_be_own && self.is_own_program.get().is_some_and(|is_own_program| is_own_program(address)) {
             return Ok(caller(Holder::of_cluster("this machine", Role::Administer)));
@@ -409,6 +410,12 @@ fn is_proxied(headers: &HeaderMap) -> bool {
     let is_from_proxy =
         |name: &str| name.starts_with("x-forwarded-") || ["forwarded", "via", "x-real-ip"].contains(&name);
     headers.keys().any(|name| is_from_proxy(name.as_str()))
+}
+
+/// Returns whether another site's page loads the response, for example as an image. Such a request has no `Origin`.
+fn is_embedded_elsewhere(headers: &HeaderMap) -> bool {
+    headers.get("sec-fetch-site").is_some_and(|site| site == "cross-site" || site == "same-site")
+        && headers.get("sec-fetch-dest").is_none_or(|destination| destination != "document")
 }
 
 /// Returns [`Denied::OtherPage`] if the request was made by a web page from another site.
@@ -490,6 +497,9 @@ mod tests {
         ] {
             assert_eq!(ask(&gate, Role::View, OWN, &[HOST, foreign]), Err(Denied::OnlyHere), "{foreign:?}");
         }
+        let linked =
+            |dest| ask(&gate, Role::View, OWN, &[HOST, ("sec-fetch-site", "cross-site"), ("sec-fetch-dest", dest)]);
+        assert_eq!([linked("document"), linked("image")], [Ok(Role::Administer), Err(Denied::OnlyHere)]);
         assert_eq!(ask(&gate, Role::View, OWN, &[("host", "rebound.example")]), Err(Denied::OnlyHere));
         assert_eq!(ask(&Gate::default(), Role::View, OWN, &[HOST]), Err(Denied::OnlyHere));
     }
