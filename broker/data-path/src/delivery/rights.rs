@@ -126,7 +126,11 @@ impl Node {
         let verdict = match (!self.lacks_listener_of(message)).then(here) {
             Some(verdict) if verdict.knows_certificate => verdict,
             Some(_) => self.ask_listener(client, will).await?.into_iter().fold(here(), Ord::max),
-            None => self.ask_listener(client, will).await?.unwrap_or_else(here),
+            None => match self.ask_listener(client, will).await? {
+                // Another listener of this node may have the CA.
+                Some(there) if !there.knows_certificate && self.is_certificate_revoked(will) => return Ok(false),
+                there => there.unwrap_or_else(here),
+            },
         };
         let ban = self.bans.find(&client.tenant, "", &[&sender.username], sender.address, self.calendar.wall());
         Ok(ban.is_none() && verdict.allows)
