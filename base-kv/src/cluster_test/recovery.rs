@@ -742,6 +742,25 @@ async fn a_stale_voter_is_not_recovered_beside_a_member_that_has_joined_without_
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_voter_that_has_missed_a_recovery_is_not_recovered_beside_a_member_of_the_recovered_group() {
+    let mut cluster = Cluster::of(4).await;
+    cluster.grow_among(&[0, 1, 2]).await;
+    for node in [1, 2] {
+        cluster.kill(node).await;
+    }
+    let later = recover(&cluster, 0).await.after;
+    cluster.lead(&[0], with_learner(3)).await;
+    send(&cluster, 0, 0..10).await;
+    until("the learner has all commands", || cluster.view(3).last == cluster.view(0).last).await;
+    cluster.kill(0).await;
+    cluster.start(1).await;
+    cluster.introduce(1);
+    let refused = try_to_recover(&cluster, 1).await;
+    assert!(matches!(refused, Err(ExecuteError::Recovered { other, .. }) if other == later), "{refused:?}");
+    cluster.shutdown().await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_stale_voter_promises_to_a_survivor_that_it_has_not_heard_of_until_that_one_gives_up() {
     let (mut cluster, stale) = outlive_by_unknown_learner().await;
     // The paused clock would not advance while a thread is blocked.

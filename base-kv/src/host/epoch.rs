@@ -129,23 +129,29 @@ async fn ask_member(
     MemberAnswer { member: Member { replica: to, node, votes, answer }, last, would_know }
 }
 
-/// Asks all other nodes for members that have joined the Raft group after the end of a replica's log, so that the
-/// replica has never heard of them. They answer like learners.
+/// Asks all other nodes for replicas with newer data of which a replica has never heard: members that have joined its
+/// Raft group after the end of its log, and members of a group that has recovered the range. They answer like learners.
 pub(super) async fn ask_later_members(network: &SharedNetwork, replica: &Replica, term: Term) -> Vec<MemberAnswer> {
-    let mut body = Address { range: replica.range, from: replica.id, to: ReplicaId::default() }.head(kind::STANDING, 1);
-    body.put_u8(ASK_WHICH_MEMBER);
-    let body = wire::in_term(term, body);
-    let ask = async |node| {
-        let asked = network.ask(node, Lane::Raft, Service::REPLICA, body.clone(), replica.stretch(ANSWER_DEADLINE));
-        let mut r = asked.await.ok()?;
-        let id = raft::read_replica(&mut r).ok()?;
+    let which = async |node, range| {
+        let mut body = Address { range, from: replica.id, to: ReplicaId::default() }.head(kind::STANDING, 1);
+        body.put_u8(ASK_WHICH_MEMBER);
+        let (body, deadline) = (wire::in_term(term, body), replica.stretch(ANSWER_DEADLINE));
+        let mut r = network.ask(node, Lane::Raft, Service::REPLICA, body, deadline).await?;
+        let id = raft::read_replica(&mut r)?;
         let (answer, last, would_know) = answer(Ok(r));
-        let is_later = last > replica.last() && replica.membership().membership().get_node(&id).is_none();
-        is_later.then_some(MemberAnswer {
-            member: Member { replica: id, node, votes: false, answer },
-            last,
-            would_know,
-        })
+        Ok::<_, Failed>(MemberAnswer { member: Member { replica: id, node, votes: false, answer }, last, would_know })
+    };
+    let is_unknown = |it: &MemberAnswer| replica.membership().membership().get_node(&it.member.replica).is_none();
+    let has_member = |node| replica.membership().membership().nodes().any(|(_, host)| host.0 == node);
+    let ask = async |node| match which(node, replica.range).await {
+        Ok(found) => Some(found).filter(|it| it.last > replica.last() && is_unknown(it)),
+        Err(Failed::Refused(Refusal::OtherRange(later))) if later.succeeds(&replica.range) && !has_member(node) => {
+            // A replica that has received nothing can't continue the range.
+            let Member { replica, .. } = which(node, later).await.ok().filter(|it| it.last.is_some())?.member;
+            let member = Member { replica, node, votes: false, answer: Answer::OtherEpoch(later) };
+            Some(MemberAnswer { member, last: None, would_know: false })
+        }
+        Err(_) => None,
     };
     futures_util::future::join_all(network.mesh.others().into_iter().map(ask)).await.into_iter().flatten().collect()
 }

@@ -81,7 +81,10 @@ pub enum ExecuteError {
         node: NodeId,
     },
     /// The recovery was refused, because another node has already recovered the range, or is recovering it now.
-    #[error("refused the recovery: node {node} has already recovered the range as {other}, or is recovering it now")]
+    #[error(
+        "refused the recovery: node {node} has already recovered the range as {other}, or is recovering it now; if that \
+         has no majority either, recover there"
+    )]
     Recovered {
         /// The node that reported the other recovery.
         node: NodeId,
