@@ -74,12 +74,6 @@ impl Picture<'_> {
         leaders
     }
 
-    /// Returns whether a live node answers at this address. A dead node with the same address was replaced or has lost
-    /// its disk, and won't return.
-    fn is_taken(&self, addr: SocketAddr) -> bool {
-        self.members.nodes.values().any(|member| member.addr == addr && member.state.is_live())
-    }
-
     /// Returns the state of all nodes and replicas of a store. `own` are the replicas on this node, whose state is
     /// newer than the one that this node has shared by gossip.
     pub(crate) fn landscape(&self, store: &'static str, own: Vec<ReplicaView>) -> Landscape {
@@ -90,9 +84,6 @@ impl Picture<'_> {
             let ago = |since: Instant| self.now.saturating_duration_since(since);
             let liveness = match member.state {
                 MemberState::Alive | MemberState::Suspect => Liveness::Alive,
-                MemberState::Dead(since) | MemberState::Left(since) if self.is_taken(member.addr) => {
-                    Liveness::Removed(ago(since))
-                }
                 MemberState::Dead(since) => Liveness::Dead(ago(since)),
                 MemberState::Left(since) => Liveness::Left(ago(since)),
             };
@@ -125,7 +116,6 @@ impl Picture<'_> {
         for (id, node) in self.known_nodes {
             let since = self.now.saturating_duration_since(self.start);
             let liveness = match node.last_seen {
-                _ if self.is_taken(node.addr) => Liveness::Removed(since),
                 LastSeen::Gone => Liveness::Removed(since),
                 LastSeen::Stopped => Liveness::Left(since),
                 LastSeen::Met => Liveness::Dead(since),
