@@ -126,6 +126,21 @@ fn a_node_with_another_secret_names_the_difference_and_recovers_nothing() -> io:
     Ok(())
 }
 
+#[test]
+fn a_node_with_another_secret_recreates_no_range_of_which_it_has_no_replica() -> io::Result<()> {
+    let (net, scratch) = (Net::loopback(4), TempDir::new()?);
+    let setup = ClusterSetup::of(4)?.in_eight_ranges();
+    let arguments = [&setup.arguments[..], &["-DclusterConfig.secret=another secret of 16 bytes".to_owned()]].concat();
+    let mut cluster = Cluster::start(&net, setup, scratch.path(), LIMIT)?;
+    cluster.kill(3)?;
+    cluster.change_arguments(arguments);
+    cluster.launch(3)?;
+    reads("may have a replica: it runs", || Ok(cluster.run(3, &["recover", "--dry-run"])?.1))?;
+    assert_ne!(cluster.run(3, &["recover", "--force"])?.0, Some(0));
+    assert!(cluster.events(3, "rangeRecovered").is_empty());
+    Ok(())
+}
+
 /// The new node starts before gossip has noticed that the old one is dead.
 #[test]
 fn a_node_with_a_new_disk_is_ready_only_when_the_killed_one_has_no_votes() -> io::Result<()> {

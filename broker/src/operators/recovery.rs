@@ -266,7 +266,7 @@ impl Nodes {
                 "its majority is lost, and node {} has not reported yet whether it has a replica; try again",
                 self.name_of(node)
             )),
-            Remains::Nothing => None,
+            Remains::Nothing => self.status.as_ref()?.controls.first()?.hidden_node(),
         }
     }
 

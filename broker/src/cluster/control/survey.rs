@@ -105,6 +105,14 @@ impl Control {
         Some(format!("region {lost} has stopped answering during a switch; if it is gone, {promote}"))
     }
 
+    /// Returns why no range counts as lost without a trace: a node runs, but can't be asked for its replicas.
+    pub(crate) fn hidden_node(&self) -> Option<String> {
+        let hidden = |node: &NodeId| {
+            Some(format!("node {} may have a replica: {}", self.name_of(*node), self.sign_of_life(*node)?))
+        };
+        self.known_nodes.all().keys().find_map(hidden)
+    }
+
     /// Returns how this node knows that another one runs, although calls to it fail.
     fn sign_of_life(&self, node: NodeId) -> Option<String> {
         let members = self.cluster.members().borrow().clone();
