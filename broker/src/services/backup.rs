@@ -475,7 +475,7 @@ impl Source {
             if !sieve.passes(&mut part) {
                 return Visit::More;
             }
-            match late.follow(&mut part).map(|missing| add(&missing)) {
+            match late.follow(&part).map(|missing| add(&missing)) {
                 Some(Visit::Enough) => Visit::Enough,
                 _ => add(&part),
             }

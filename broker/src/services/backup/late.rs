@@ -25,7 +25,7 @@ pub(super) struct Late {
 struct Session {
     client: ClientKey,
     number: u64,
-    /// First number for messages that are added to the queue.
+    /// First number for messages that are added to the queue. A restore appends them under new numbers.
     next_seq: u64,
     missing: BTreeMap<String, Entry>,
 }
@@ -47,18 +47,15 @@ impl Late {
 
     /// Follows the parts of the sessions, which the caller reads in order. Returns messages that have to be added to
     /// the session before.
-    pub(super) fn follow(&mut self, part: &mut Record) -> Option<Record> {
+    pub(super) fn follow(&mut self, part: &Record) -> Option<Record> {
         if self.messages.is_empty() {
             return None;
         }
         let Record::Session(part) = part else { return self.finish() };
-        let part = &mut **part;
-        let before = part.state.as_mut().and_then(|state| {
+        let before = part.state.as_ref().and_then(|state| {
             let before = self.finish();
             let (client, number, next_seq) = (part.client.clone(), part.number, state.next_seq);
             self.current = Some(Session { client, number, next_seq, missing: BTreeMap::new() });
-            // Leave enough numbers for the messages that may be added.
-            state.next_seq += self.messages.len() as u64;
             before
         });
         if let Some(session) = &mut self.current {
@@ -206,13 +203,8 @@ mod tests {
             session("other", "c/#", &[("c/1", "x")]),
         ];
         let mut found = Vec::new();
-        for mut part in sessions.into_iter().flatten() {
-            found.extend(late.follow(&mut part).map(added));
-            if let Record::Session(part) = &part
-                && let Some(state) = &part.state
-            {
-                assert_eq!(state.next_seq, 13, "the added messages have numbers of their own");
-            }
+        for part in sessions.into_iter().flatten() {
+            found.extend(late.follow(&part).map(added));
         }
         found.extend(late.finish().map(added));
         let of_all = vec![(10, "a/2".to_owned()), (11, "b".to_owned())];
