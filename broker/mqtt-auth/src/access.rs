@@ -326,6 +326,7 @@ impl Access {
         let rules = self.all_rules().map(|rules| match rules.reload(force) {
             Ok(old) => {
                 self.note_kind(&rules.content());
+                self.note_combination(&self.cluster_rules.load());
                 Ok(old.is_some())
             }
             Err(error) => Err(AccessError::Rules(error)),

@@ -70,14 +70,15 @@ impl RuleList {
         self.0.iter().any(|rule| !rule.users.is_empty() || has_placeholder(rule))
     }
 
-    /// Returns whether a rule may deny a part of a subscription that a later rule allows.
-    pub(crate) fn denies_parts(&self) -> bool {
+    /// Returns whether a rule may deny a part of a subscription that a later rule allows. `later` are the rules that
+    /// follow these.
+    pub(crate) fn denies_parts(&self, later: &[Rule]) -> bool {
         // Wildcards don't match the first level of a `$` topic, so each such level is a tree of its own.
         fn tree(topic: &str) -> &str {
             topic.split('/').next().filter(|level| level.starts_with('$')).unwrap_or_default()
         }
         let mut denied = BTreeSet::new();
-        let mut reading = self.0.iter().filter(|rule| rule.actions.contains(&Action::Subscribe));
+        let mut reading = self.0.iter().chain(later).filter(|rule| rule.actions.contains(&Action::Subscribe));
         reading.any(|rule| {
             let mut topics = rule.topics.iter();
             if rule.allow {

@@ -137,7 +137,12 @@ impl Rules {
 
     /// Returns whether a subscription that the rules allow may match messages that they deny.
     pub(crate) fn hide_messages(&self) -> bool {
-        self.accept_wide_filters() || matches!(&self.0, Kind::List(rules) if rules.denies_parts())
+        self.accept_wide_filters() || matches!(&self.0, Kind::List(rules) if rules.denies_parts(&[]))
+    }
+
+    /// Returns whether these rules may deny a part of a subscription that the rules after them allow.
+    pub(crate) fn hide_messages_of(&self, later: &Self) -> bool {
+        matches!((&self.0, &later.0), (Kind::List(rules), Kind::List(later)) if rules.denies_parts(&later.0))
     }
 
     /// Returns a warning about parts of the file that have no effect.

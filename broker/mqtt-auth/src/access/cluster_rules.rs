@@ -45,8 +45,17 @@ impl Access {
         if let ClusterRules::Valid(rules) = &rules {
             self.note_kind(rules);
         }
+        self.note_combination(&rules);
         self.cluster_rules.store(Arc::new(rules));
         self.generation.fetch_add(1, Ordering::AcqRel);
+    }
+
+    /// Records whether the cluster's rules deny a part of what a file allows, so that queues must be filtered.
+    pub(super) fn note_combination(&self, cluster: &ClusterRules) {
+        if let ClusterRules::Valid(cluster) = cluster {
+            let hides = self.rules_in_files().any(|file| cluster.hide_messages_of(&file));
+            self.filters_queues.fetch_or(hides, Ordering::Relaxed);
+        }
     }
 
     /// Returns whether the cluster has rules, even unreadable ones.

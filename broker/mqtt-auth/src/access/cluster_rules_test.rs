@@ -134,8 +134,9 @@ fn queues_are_filtered_if_a_rule_can_deny_a_part_of_an_allowed_subscription() {
             false,
         ),
     ] {
-        let rules = format!("rules: [{rules}]");
-        for (cluster, file) in [(Some(&*rules), None), (None, Some(&*rules))] {
+        let (first, rest) = rules.split_once("}, ").unwrap();
+        let [rules, first, rest] = [rules, &format!("{first}}}"), rest].map(|rules| format!("rules: [{rules}]"));
+        for (cluster, file) in [(Some(&*rules), None), (None, Some(&*rules)), (Some(&*first), Some(&*rest))] {
             let access = open(Standing::Listed(Rights::Node), cluster, file);
             assert_eq!((access.filters_queues(), access.accepts_wide_filters()), (filters, false), "{rules}");
         }
