@@ -100,7 +100,7 @@ impl Nodes {
             left_out.push(format!("the session of client {:?}: {why}", id.client.as_str()));
         }
         if data.is_last || !published.is_empty() {
-            let Some(added) = self.route_search.go_on(&self.node, &data.source, ROUTES_WITHIN).await else {
+            let Some(added) = self.route_search.go_on(&self.node, &source.to_string(), ROUTES_WITHIN).await else {
                 return Ok(ImportResult { left_out, is_unfinished: true, deletions: None });
             };
             added.map_err(|error| {
