@@ -130,7 +130,10 @@ impl Nodes {
         let Node { inbox, retain, .. } = &*self.node;
         inbox.linearize().await.map_err(failed)?;
         retain.fresh().await.map_err(failed)?;
-        let has_data = inbox.count_of(id) > 0 || retain.usage_of(id).topics > 0 || self.has_streams(id).await?;
+        let has_data = inbox.count_of(id) > 0
+            || retain.usage_of(id).topics > 0
+            || !self.services.bridges.stored_of(id).is_empty()
+            || self.has_streams(id).await?;
         Ok(if has_data { TenantData::Possible } else { TenantData::Absent })
     }
 

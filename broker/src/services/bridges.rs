@@ -327,12 +327,17 @@ impl Bridges {
 
     /// Removes the bridges of a tenant from all nodes, except those in the configuration.
     pub(crate) async fn remove_tenant(&self, editor: &Editor<'_>, tenant: &TenantId) -> Result<(), AskError> {
-        for (name, bridge) in self.definitions() {
-            if bridge.session.tenant == *tenant && !self.in_file.contains(&bridge) {
-                self.remove(editor, &name).await?;
-            }
+        for name in self.stored_of(tenant) {
+            self.remove(editor, &name).await?;
         }
         Ok(())
+    }
+
+    /// Returns the names of a tenant's bridges, except those in the configuration.
+    pub(crate) fn stored_of(&self, tenant: &TenantId) -> Vec<String> {
+        let mut bridges = self.definitions();
+        bridges.retain(|_, bridge| bridge.session.tenant == *tenant && !self.in_file.contains(bridge));
+        bridges.into_keys().collect()
     }
 
     /// Returns the tenants that have bridges.

@@ -281,7 +281,7 @@ pub(crate) fn check_deletion(is_deleted: bool, tenant: &TenantId) -> Result<(), 
     }
     let (name, quoted) = (tenant.as_str(), shell(tenant.as_str()));
     Err(AskError::conflict(format!(
-        "the tenant {name:?} was deleted; `hermod tenant set {quoted} Enabled=true` reuses it"
+        "the tenant {name:?} was deleted; `hermod tenant set {quoted} Enabled=new` reuses it"
     )))
 }
 
