@@ -44,6 +44,8 @@ pub(super) struct Database {
     pub(super) sessions: BTreeMap<String, Session>,
     /// Whether Mosquitto wrote the file when it stopped. Otherwise the latest changes are missing.
     pub(super) is_final: bool,
+    /// Whether the format records the user name of each session.
+    pub(super) has_users: bool,
     /// Hash of the content, by which a repeated import is recognized.
     pub(super) fingerprint: u64,
 }
@@ -274,6 +276,7 @@ impl Database {
             retained: Vec::new(),
             sessions: BTreeMap::new(),
             is_final: false,
+            has_users: false,
             fingerprint: 0,
         };
         let mut reader = BufReader::with_capacity(1 << 20, database.file.try_clone().map_err(|error| failed(&error))?);
@@ -301,6 +304,7 @@ impl Database {
                  such a Mosquitto once with the file, and stop it again"
             ));
         }
+        self.has_users = version >= 6;
         let (mut at, mut entries, mut leftovers) = (head.len() as u64, 0, Leftovers::default());
         let (mut chunk, mut hasher) = (Vec::new(), DefaultHasher::new());
         while at < size {

@@ -63,6 +63,13 @@ pub(super) fn import(path: &Path, node: &Node, anonymous: Option<&AnonymousPorts
     let mut sender = Sender::new(node, database.fingerprint);
     let (retained, sessions) = (std::mem::take(&mut database.retained), std::mem::take(&mut database.sessions));
     let (all, mut messages) = (retained.len() + sessions.len(), 0);
+    if !database.has_users && !sessions.is_empty() {
+        output::warn(
+            "this version of Mosquitto stores no usernames, so the sessions are anonymous: any anonymous client with the \
+             right client ID can resume one, and users may be refused; let Mosquitto 2.0.16 or later serve the clients \
+             once before the move",
+        );
+    }
     let doubtful = sessions.values().filter(|session| session.is_user_doubtful).count();
     if doubtful > 0 {
         output::warn(format_args!(
