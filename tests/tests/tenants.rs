@@ -109,6 +109,19 @@ fn a_tenant_can_be_disabled_although_its_settings_contradict_new_defaults() -> i
 }
 
 #[test]
+fn the_next_step_of_a_deletion_spares_a_tenant_that_was_enabled_meanwhile() -> io::Result<()> {
+    let node = node("")?;
+    let run = |command: &str| node.run(&command.split(' ').collect::<Vec<_>>()).map(|(is_done, _)| assert!(is_done));
+    let next_step = || node.ask("DELETE /api/v1/tenants/acme?continue=true", &[], "");
+    ["tenant set acme Enabled=true", "tenant delete acme --yes"].into_iter().try_for_each(run)?;
+    assert_eq!(next_step()?.0, 200);
+    run("tenant set acme Enabled=true")?;
+    let (status, why) = next_step()?;
+    assert!(status == 409 && why.contains("was enabled while it was deleted"), "{status}: {why}");
+    run("ban add client rogue --tenant acme")
+}
+
+#[test]
 fn a_deleted_tenant_that_is_left_to_the_configuration_file_can_have_bans() -> io::Result<()> {
     let node = node("tenantSettings: {Enabled: false}\n")?;
     for command in [

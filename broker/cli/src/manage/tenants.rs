@@ -169,13 +169,15 @@ impl TenantArgs {
             }
         }
         let (mut all, mut progressed) = (DeletedTenant::default(), Instant::now());
+        let mut path = path_of(name);
         loop {
-            let answer = node.delete(&path_of(name)).inspect_err(|error| {
+            let answer = node.delete(&path).inspect_err(|error| {
                 if matches!(error, CliError::Answered { status: 503, .. } | CliError::Api { .. }) {
                     output::note("The tenant may be disabled and deleted in part. Repeat this command to continue.");
                 }
             });
             let step: DeletedTenant = read(answer?)?;
+            path = path_of(name) + "?continue=true";
             all.sessions += step.sessions;
             all.streams += step.streams;
             all.retained_messages += step.retained_messages;

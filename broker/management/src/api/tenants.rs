@@ -34,6 +34,16 @@ struct OneTenant {
     name: String,
 }
 
+/// Step of a tenant's deletion.
+#[derive(Debug, Deserialize, JsonSchema)]
+struct ToDelete {
+    /// Name of the tenant.
+    name: String,
+    /// Only continues a deletion that has begun. The request fails if the tenant has been enabled since.
+    #[serde(default, rename = "continue")]
+    continues: bool,
+}
+
 /// Change of a tenant's settings.
 #[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
@@ -71,14 +81,16 @@ async fn change(management: Arc<Management>, caller: Caller, change: TenantChang
 async fn delete(
     management: Arc<Management>,
     caller: Caller,
-    OneTenant { name }: OneTenant,
+    ToDelete { name, continues }: ToDelete,
 ) -> Result<Changed<DeletedTenant>, Problem> {
-    let disabled = management.commit(&caller, ask::DisableTenant { name: name.clone() }).await?;
-    audit!(management.gate, &caller, {}, "began to delete the tenant {name:?}");
-    // A pending deletion may be discarded, and the next steps can't tell it from an earlier one.
-    if let Some(pending) = disabled.warning {
-        let done = "the tenant is disabled and its API tokens are revoked";
-        return Err(Problem::Unavailable(format!("{done}, but no data was deleted, because {pending}")));
+    if !continues {
+        let disabled = management.commit(&caller, ask::DisableTenant { name: name.clone() }).await?;
+        audit!(management.gate, &caller, {}, "began to delete the tenant {name:?}");
+        // A pending deletion may be discarded, and the next steps can't tell it from an earlier one.
+        if let Some(pending) = disabled.warning {
+            let done = "the tenant is disabled and its API tokens are revoked";
+            return Err(Problem::Unavailable(format!("{done}, but no data was deleted, because {pending}")));
+        }
     }
     // If a node does not answer, its sessions are left, and the next question finds that out.
     let ended = ask_all(&*management.cluster, &ask::EndSessionsOfTenant { name: name.clone() }).await;

@@ -76,6 +76,6 @@ pub struct DeletedTenant {
     pub streams: u64,
     /// Number of retained messages that this request has deleted.
     pub retained_messages: u64,
-    /// Whether data of the tenant is left. The same request continues then.
+    /// Whether data of the tenant is left. Repeat the request with `continue=true` then.
     pub is_unfinished: bool,
 }

@@ -181,9 +181,9 @@ pub(super) async fn act(api: Api, fields: Fields) -> Result<Next, Problem> {
 
 async fn delete(api: &Api, name: &str) -> Result<Next, Problem> {
     const IN_PART: &str = "The tenant may be disabled and deleted in part. Delete it again to continue";
-    let until = Instant::now() + DELETE_FOR;
+    let (until, mut query) = (Instant::now() + DELETE_FOR, &[][..]);
     loop {
-        let step: Changed<DeletedTenant> = match api.send(Method::DELETE, &["tenants", name], &[], None).await {
+        let step: Changed<DeletedTenant> = match api.send(Method::DELETE, &["tenants", name], query, None).await {
             Err(problem) if problem.status().is_server_error() => {
                 return Err(Problem::Unavailable(format!("{problem}. {IN_PART}")));
             }
@@ -197,6 +197,7 @@ async fn delete(api: &Api, name: &str) -> Result<Next, Problem> {
         if Instant::now() >= until {
             return Err(Problem::Unavailable(format!("data of the tenant is left. {IN_PART}")));
         }
+        query = &[("continue", "true")];
         sleep(BETWEEN_STEPS).await;
     }
 }
