@@ -56,6 +56,12 @@ async fn delete_retained(node: &Node, store: &Store, tenant: &TenantId) -> Resul
     }
 }
 
+/// Returns the id of a tenant that may be deleted.
+fn deletable(name: String) -> Result<TenantId, AskError> {
+    let why = "the default tenant can't be deleted; delete its sessions and retained messages instead";
+    Some(id(name)?).filter(|id| *id != TenantId::default()).ok_or_else(|| refused(why))
+}
+
 impl Nodes {
     fn describe(&self, tenant: &Tenant) -> model::Tenant {
         let (all, settings) = (tenant.meter.tally().all, tenant.settings());
@@ -138,12 +144,7 @@ impl Nodes {
     }
 
     pub(super) async fn disable_tenant(&self, editor: &Editor<'_>, name: String) -> Result<(), AskError> {
-        let id = id(name)?;
-        if id == TenantId::default() {
-            return Err(refused(
-                "the default tenant can't be deleted; delete its sessions and retained messages instead",
-            ));
-        }
+        let id = deletable(name)?;
         self.existing(&id)?;
         let what = format!("delete the tenant {:?}", id.as_str());
         let begun = editor.edit(&what, |draft| {
@@ -154,7 +155,7 @@ impl Nodes {
     }
 
     pub(super) async fn end_sessions_of_tenant(&self, name: String) -> Result<u64, AskError> {
-        let (id, until) = (id(name)?, Instant::now() + STEP_WITHIN);
+        let (id, until) = (deletable(name)?, Instant::now() + STEP_WITHIN);
         let (mut ended, mut after) = (0, None);
         while Instant::now() < until {
             let sessions = self.node.inbox.list(&id, after.as_ref(), AT_ONCE);
@@ -182,7 +183,7 @@ impl Nodes {
     }
 
     pub(super) async fn delete_tenant(&self, editor: &Editor<'_>, name: String) -> Result<DeletedTenant, AskError> {
-        let (id, node, store) = (id(name)?, &self.node, &*self.metadata.store);
+        let (id, node, store) = (deletable(name)?, &self.node, &*self.metadata.store);
         confirm_deletion(store, &id).await?;
         node.inbox.linearize().await.map_err(failed)?;
         // In this order, a recovery in between can't pair its Raft group with the higher count of the one before.
