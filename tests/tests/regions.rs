@@ -293,8 +293,7 @@ fn new_standby_nodes_do_not_replace_an_old_one_while_another_node_is_down() -> i
     [4, 5].into_iter().try_for_each(|node| launch(&mut cluster, node, "region=west"))?;
     until_says(&cluster, 0, "can-stop n4", true, "yes")?;
     until_says(&cluster, 0, "can-stop n5", true, "yes")?;
-    let (code, why) = cluster.run(0, &["can-stop", "n2"])?;
-    assert!(code != Some(0) && why.contains("start or evict the nodes that are down"), "{why}");
+    until_says(&cluster, 0, "can-stop n2", false, "start or evict the nodes that are down")?;
     launch(&mut cluster, 3, "region=east")?;
     until_says(&cluster, 0, "can-stop n2", true, "yes")
 }

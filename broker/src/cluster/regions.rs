@@ -170,7 +170,7 @@ impl Status {
         let (nodes, record) =
             (self.active_region.max_lag().and_then(|_| self.with_regions())?.nodes, self.lease_record());
         let runs = |member: Member| nodes.get(&NodeId(member.0)).is_some_and(is_running);
-        let regions = record.plan.roster.values().filter(|region| record.lease_needs(region) == Needs::Majority);
+        let regions = record.plan.roster.values().filter(|region| may_lack_lease(&record, region));
         regions.map(|region| record.spare_members(region, runs).unwrap_or(0)).min()
     }
 
@@ -181,14 +181,15 @@ impl Status {
             (all.nodes.get(&node).filter(|node| is_running(node))?.region_name()?, self.lease_record());
         let stays =
             |Member(id)| id != node.0 && all.nodes.get(&NodeId(id)).is_some_and(|it| is_running(it) && !it.draining);
-        if record.lease_needs(name) == Needs::Majority && record.spare_members(name, stays).is_none() {
+        if may_lack_lease(&record, name) && record.spare_members(name, stays).is_none() {
             // New nodes count only once all members have stored the new roster.
             let to_do = match record.plan.is_joint() {
                 true => "start or evict the nodes that are down in any region",
                 false => "start another node there",
             };
+            let nodes = if record.lease_needs(name) == Needs::Majority { "most nodes" } else { "the earlier nodes" };
             return Some(format!(
-                "the active region refuses all clients once most nodes of {name} have been silent for {limit} s; {to_do}, \
+                "the active region refuses all clients once {nodes} of {name} have been silent for {limit} s; {to_do}, \
                  or run `hermod region max-lag off`"
             ));
         }
@@ -354,13 +355,16 @@ impl Status {
     }
 
     /// Returns whether too few nodes of the active region run to grant leases. It needs a majority until all members
-    /// have stored the end of a switch or promotion.
+    /// have stored the end of a switch or promotion, and one of its earlier nodes until they have stored a new roster.
     pub(crate) fn lacks_own_quorum(&self, active: &str) -> bool {
         let nodes = self.with_regions().map(|all| all.nodes).unwrap_or_default();
         let runs = |member: Member| nodes.get(&NodeId(member.0)).filter(|node| is_running(node)).map(drop);
         self.active_region.agent.with_record(|record| {
             let granted = |member| runs(member).or(record.plan.members_of(active).all(|it| it != member).then_some(()));
-            record.lease(granted) == Err(Some(active)) && record.lease_needs(active) == Needs::Majority
+            // A region without any running node has other alarms.
+            let has_new_nodes = record.plan.members_of(active).any(|member| runs(member).is_some());
+            record.lease(granted) == Err(Some(active))
+                && (record.lease_needs(active) == Needs::Majority || has_new_nodes)
         })
     }
 
@@ -405,6 +409,11 @@ impl Status {
         }
         found
     }
+}
+
+/// Returns whether a region can fail to grant leases although some of its nodes run.
+fn may_lack_lease(record: &Record, region: &str) -> bool {
+    record.lease_needs(region) == Needs::Majority || record.plan.is_joint()
 }
 
 /// Returns the problem of an active region that the lag limit stops, now or soon, because of another region. The rule
