@@ -105,7 +105,7 @@ impl Cluster {
         while !stop.load(Ordering::Relaxed) {
             let landscape = self.landscape(me);
             for id in 0..RANGES {
-                if let Some(leader) = leader_elsewhere(&landscape, spec(id).id, true) {
+                if let Some(leader) = leader_elsewhere(&landscape, &[], spec(id).id, true) {
                     let mut replicas: Vec<_> = leader.voters.iter().map(|(id, node)| (*id, *node)).collect();
                     replicas.sort_by_key(|(replica, _)| *replica != leader.replica);
                     node.host.use_remotely(spec(id), RangeMembers { range: leader.range, replicas });

@@ -760,8 +760,8 @@ fn a_node_stays_without_a_replica_only_when_others_have_all_that_are_wanted() {
     let seen_by_4 = |landscape: Landscape, learners| {
         let landscape = Landscape { me: NodeId(4), ..report(landscape, "learnersPerRange", learners, 1..=4) };
         let landscape = report(landscape, "votersPerRange", 3, 1..=4);
-        assert_eq!(leader_elsewhere(&landscape, 0, true).is_some(), !leaderless(&landscape));
-        leader_elsewhere(&landscape, 0, false).map(|leader| leader.replica)
+        assert_eq!(leader_elsewhere(&landscape, &[], 0, true).is_some(), !leaderless(&landscape));
+        leader_elsewhere(&landscape, &[], 0, false).map(|leader| leader.replica)
     };
     assert_eq!(seen_by_4(range(4, &[1, 2, 3], &[]), 0), Some(on(1)));
     assert_eq!(seen_by_4(range(4, &[1, 2, 3], &[]), -1), None, "the node gets a replica without a vote");
@@ -770,6 +770,15 @@ fn a_node_stays_without_a_replica_only_when_others_have_all_that_are_wanted() {
     assert_eq!(seen_by_4(range(4, &[1, 2, 3], &[4]), 0), None, "the node has a replica");
     assert_eq!(seen_by_4(range(5, &[1, 2, 3], &[5]), 1), Some(on(1)));
     assert_eq!(seen_by_4(nodes(4), 0), None);
+}
+
+#[test]
+fn a_node_uses_the_ranges_of_its_own_cluster_when_two_meet() {
+    let [small, large] = [1 << 32, 2 << 32].map(|lineage| RangeId { id: 8, lineage, ..RANGE });
+    let landscape = with_range(with_range(nodes(7), small, &[1, 2, 3], &[]), large, &[4, 5, 6], &[]);
+    let used = |own: &[RangeId]| leader_elsewhere(&landscape, own, 8, true).map(|leader| leader.range);
+    assert_eq!(used(&[RangeId { id: 0, ..large }]), Some(large));
+    assert_eq!(used(&[]), Some(small));
 }
 
 /// The learner on node 2 had a vote until a moment ago. Node 5 has no replica, and node 1 and 3 have one of each range.

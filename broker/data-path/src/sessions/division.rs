@@ -49,11 +49,12 @@ pub(super) async fn follow(landscape: impl Fn() -> Landscape, cluster: &Cluster,
             is_settled = division == Division::Spread;
             // While the sessions move, this node uses the single range, and soon the others.
             let others = Some(Division::Spread).filter(|other| moves && division != *other);
+            let own = own_ranges(host);
             for (division, id) in [Some(division), others].into_iter().flatten().flat_map(ranges) {
                 let spec = RangeSpec { store: SESSIONS, id };
                 // A node has replicas of only some of several ranges, so it must know the members of the others early.
                 let is_remote = division == Division::Spread || host.client(spec).is_remote();
-                if let Some(leader) = leader_elsewhere(&landscape, id, is_remote) {
+                if let Some(leader) = leader_elsewhere(&landscape, &own, id, is_remote) {
                     let others = leader.voters.iter().filter(|(replica, _)| **replica != leader.replica);
                     let home = leader.voters.get_key_value(&leader.replica);
                     let replicas = home.into_iter().chain(others).map(|(replica, node)| (*replica, *node)).collect();
@@ -70,6 +71,12 @@ pub(super) async fn follow(landscape: impl Fn() -> Landscape, cluster: &Cluster,
             () = sleep(LOOK_AGAIN) => {}
         }
     }
+}
+
+/// Returns the ranges that show to which cluster this node belongs. Every member has a replica of the route store.
+fn own_ranges(host: &Host) -> Vec<RangeId> {
+    let replicas = [SESSIONS, "dist"].into_iter().flat_map(|store| host.replicas(store));
+    replicas.filter(|replica| !replica.voters.is_empty()).map(|replica| replica.range).collect()
 }
 
 fn ranges(division: Division) -> impl Iterator<Item = (Division, u64)> {
