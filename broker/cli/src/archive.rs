@@ -107,8 +107,8 @@ pub fn run_archive(args: &ArchiveArgs) -> Result<(), CliError> {
                 ));
             }
             output::line(format_args!(
-                "this cluster joins the cluster of node {}; afterwards, add the archived data with `hermod archive \
-                 import`",
+                "this cluster joins the cluster of node {}; afterwards, run `hermod archive import` on each of its nodes, \
+                 because none may have all the data",
                 created.joins
             ))
         }
