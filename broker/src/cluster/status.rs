@@ -12,7 +12,8 @@ use super::regions::ActiveRegion;
 use crate::cluster::STORES;
 use base_cluster::{Cluster, EvictError, Member, MemberState, Members, Problem};
 use base_kv::Host;
-use base_kv_api::balance::{Liveness, RegionState};
+use base_kv_api::ReplicaId;
+use base_kv_api::balance::{Liveness, RegionState, Role};
 use base_kv_api::recovery::RecoveryReport;
 use base_kv_api::{KvError, OtherLineage};
 use base_kv_balance::{Diagnosis, ProblemKind, RangeHealth, other_lineage, sees_other_lineage};
@@ -386,7 +387,11 @@ impl Status {
                 |node: &&NodeId| landscape.nodes.get(*node).is_some_and(|it| it.region != RegionState::Standby);
             let diagnosis = control.diagnosis_of(&landscape);
             for range in &diagnosis.ranges {
-                let homes = || range.voters.values();
+                let has_stopped = |id: &ReplicaId, home: &NodeId| {
+                    let mut replicas = landscape.nodes.get(home).into_iter().flat_map(|it| &it.replicas);
+                    replicas.any(|it| it.replica == *id && it.role == Role::Stopped)
+                };
+                let homes = || range.voters.iter().filter(|(id, home)| !has_stopped(id, home)).map(|(_, home)| home);
                 let votes @ Votes { all, live, staying, .. } = Votes {
                     all: range.voters.len(),
                     needed: range.voters.len() / 2 + 1,
