@@ -58,6 +58,11 @@ fn a_node_that_restarts_alone_evicts_a_lost_one_by_its_name() -> io::Result<()> 
     wait_until("the name is on disk", LIMIT, || Ok(is_remembered()))?;
     (0..3).try_for_each(|node| cluster.kill(node))?;
     launch(&mut cluster, 0, "hall-0")?;
+    wait_until("the node doubts its view", LIMIT, || {
+        let (code, why) = cluster.run(0, &["can-stop", "hall-2"])?;
+        assert_ne!(code, Some(0), "{why}");
+        Ok(why.contains("may be cut off"))
+    })?;
     wait_until("the node is evicted", LIMIT, || Ok(cluster.run(0, &["evict", "hall-2", "--force"])?.0 == Some(0)))
 }
 
