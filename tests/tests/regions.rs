@@ -299,6 +299,20 @@ fn new_standby_nodes_do_not_replace_an_old_one_while_another_node_is_down() -> i
 }
 
 #[test]
+fn a_repeated_drain_notices_that_the_active_region_needs_the_node_by_now() -> io::Result<()> {
+    let (net, scratch) = (Net::loopback(5), TempDir::new()?);
+    let mut cluster = with_limited_lag(&net, scratch.path())?;
+    [3, 4].into_iter().try_for_each(|node| launch(&mut cluster, node, "region=west"))?;
+    until_says(&cluster, 0, "region max-lag 1h", true, "")?;
+    until_says(&cluster, 0, "drain n2", true, "so it can be stopped")?;
+    cluster.kill(3)?;
+    until_says(&cluster, 0, "can-stop n2", false, "most nodes of west")?;
+    let (code, why) = cluster.run(0, &["drain", "n2"])?;
+    assert!(code == Some(2) && why.contains("don't stop it"), "{why}");
+    Ok(())
+}
+
+#[test]
 fn a_drain_does_not_wait_for_a_standby_node_to_take_a_vote() -> io::Result<()> {
     let (net, scratch) = (Net::loopback(3), TempDir::new()?);
     let cluster = with_limited_lag(&net, scratch.path())?;

@@ -93,7 +93,7 @@ impl CanStopArgs {
 /// refuses new ones until it restarts or you run `hermod drain --undo`. The command waits until the node has no
 /// clients, leads no store, and can be stopped together with all other drained nodes.
 ///
-/// The exit code is 0 if the node can be stopped, 2 if it is drained but too few nodes remain to replace it as a voter,
+/// The exit code is 0 if the node can be stopped, 2 if it is drained but the cluster still needs it,
 /// and 1 on error, for example if no client moves for 30 s.
 #[derive(Args, Debug)]
 pub struct DrainArgs {
@@ -141,8 +141,12 @@ impl DrainArgs {
         let (mut reported, mut hopeful): (Option<Instant>, _) = (None, Instant::now());
         loop {
             let health: Health = read(api.get("/api/v1/cluster")?)?;
-            let breaks = find(&health.nodes, id)?.stop_breaks;
+            let Member { stop_breaks: breaks, stop_refuses, .. } = find(&health.nodes, id)?;
             if breaks.is_empty() {
+                if let Some(why) = stop_refuses {
+                    output::line(format_args!("node {name} is drained, but don't stop it: without it, {why}"))?;
+                    return Ok(false);
+                }
                 output::line(format_args!("node {name} has no clients and is no Raft leader, so it can be stopped"))?;
                 return Ok(true);
             }
