@@ -159,6 +159,15 @@ async fn only_a_final_refusal_drops_a_message() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn withdrawn_access_drops_no_message() {
+    let (rig, until) = (Rig::connected(Version::V5, ALL).await, Instant::now() + MINUTE);
+    rig.remote.react(except(move |_| Instant::now() < until, Reaction::Disconnect(ReasonCode::NotAuthorized)));
+    let wanted = rig.publish_numbers("a", 3);
+    rig.drain().await;
+    assert_eq!((without_repetitions(rig.remote.payloads()), rig.left_out()), (wanted, 0));
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_quota_blocks_the_bridge_visibly_and_drops_nothing_although_other_topics_would_pass() {
     let rig = Rig::connected(Version::V5, ALL).await;
     rig.remote.react(except(|message| topic(message) == "a", Reaction::Refuse(ReasonCode::QuotaExceeded)));

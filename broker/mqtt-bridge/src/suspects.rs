@@ -32,8 +32,9 @@ pub(crate) enum Blame {
 impl Blame {
     pub(crate) fn of(error: &ClientError) -> Self {
         match error {
+            // A broker also sends this code when it withdraws the access of the whole connection.
+            ClientError::Closed | ClientError::Disconnected(ReasonCode::NotAuthorized, _) => Self::Unclear,
             ClientError::Disconnected(code, _) => Self::of_code(*code),
-            ClientError::Closed => Self::Unclear,
             _ => Self::Broker,
         }
     }
