@@ -352,14 +352,7 @@ impl StreamService {
         }
         let catalog = Arc::new(catalog);
         node.streams.catalog.store(Arc::clone(&catalog));
-        for StreamView { stream, groups, .. } in catalog.streams.values() {
-            for (group, view) in groups {
-                for worker in view.workers.keys().filter(|it| it.run == node.run && !node.streams.has_worker(it.number))
-                {
-                    streams.advance(stream, group, *worker, &[], true).await.map_err(not_changed)?;
-                }
-            }
-        }
+        self.remove_departed_workers(&catalog).await;
         // One node decides, so that all ranges get the same dates.
         if node.dist.leads() {
             self.correct_dates(&catalog).await;
@@ -379,6 +372,21 @@ impl StreamService {
             self.route(stream, &routes).await?;
         }
         self.correct_stray_routes(&catalog, routes).await
+    }
+
+    /// Removes the workers that have left this node. A range without quorum does not keep them in the other ranges.
+    async fn remove_departed_workers(&self, catalog: &Catalog) {
+        let (node, mut removals) = (&self.node, Vec::new());
+        for StreamView { stream, groups, .. } in catalog.streams.values() {
+            for (group, view) in groups {
+                let departed =
+                    view.workers.keys().filter(|it| it.run == node.run && !node.streams.has_worker(it.number));
+                removals.extend(departed.map(|worker| node.inbox.streams().advance(stream, group, *worker, &[], true)));
+            }
+        }
+        if let Some(error) = join_all(removals).await.into_iter().find_map(Result::err) {
+            debug!(%error, "a worker that has left can't be removed from all ranges yet; tries again");
+        }
     }
 
     /// Deletes a stream of a deleted tenant. A range in which a later tenant's stream has the name refuses that.
