@@ -361,6 +361,8 @@ impl StreamService {
             return Ok(());
         }
         join_all(catalog.revived.iter().map(|stream| self.remove_revived(stream))).await;
+        // Revisions begin anew once a deletion is forgotten, so a lagging replica's definition can seem the latest.
+        let catalog = if catalog.unfinished.is_empty() { catalog } else { Arc::new(streams.catalog(None, true).await) };
         self.check_recoveries(&recovered).await?;
         if let Err(error) = streams.complete(&catalog).await {
             debug!(%error, "a range lacks the definition of a stream");
