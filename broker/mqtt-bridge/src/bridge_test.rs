@@ -160,11 +160,19 @@ async fn only_a_final_refusal_drops_a_message() {
 
 #[tokio::test(start_paused = true)]
 async fn withdrawn_access_drops_no_message() {
-    let (rig, until) = (Rig::connected(Version::V5, ALL).await, Instant::now() + MINUTE);
-    rig.remote.react(except(move |_| Instant::now() < until, Reaction::Disconnect(ReasonCode::NotAuthorized)));
-    let wanted = rig.publish_numbers("a", 3);
+    let (rig, denial) = (Rig::connected(Version::V5, ALL).await, Reaction::Disconnect(ReasonCode::NotAuthorized));
+    let mut first = [Reaction::Close, denial.clone()].into_iter();
+    rig.remote.react(move |_| first.next().unwrap_or(Reaction::Accept));
+    let mut wanted = rig.publish_numbers("a", 1);
     rig.drain().await;
-    assert_eq!((without_repetitions(rig.remote.payloads()), rig.left_out()), (wanted, 0));
+    assert_eq!((rig.remote.payloads(), rig.left_out()), (wanted.clone(), 0));
+
+    // Denied messages don't block the bridge, even if they fill its window.
+    rig.remote.react(except(|message| topic(message) == "denied", denial));
+    rig.publish_numbers("denied", 120);
+    wanted.extend(rig.publish_numbers("b", 1));
+    rig.drain().await;
+    assert_eq!((rig.remote.payloads(), rig.left_out()), (wanted, 120));
 }
 
 #[tokio::test(start_paused = true)]

@@ -39,6 +39,8 @@ pub(crate) struct Entry {
     received: Instant,
     state: State,
     is_retry: bool,
+    /// Whether the message has failed with [`Blame::MessageOrAccess`] while it was sent alone.
+    was_denied: bool,
     /// Number of failures as a control.
     failures: u32,
     /// Whether this is a copy of a finished message, which only serves as a control.
@@ -60,6 +62,7 @@ impl Entry {
             received,
             state: State::Waiting,
             is_retry: false,
+            was_denied: false,
             failures: 0,
             is_spare: false,
         }
@@ -359,6 +362,9 @@ impl Outbox {
         let is_hopeless = is_alone
             && match blame {
                 Blame::Message => true,
+                Blame::MessageOrAccess => {
+                    self.precedents.cover(&entry.message) || std::mem::replace(&mut entry.was_denied, true)
+                }
                 Blame::Unclear => self.precedents.cover(&entry.message) || at == 0 && self.trial.suspect_failed(),
                 Blame::Broker => false,
             };

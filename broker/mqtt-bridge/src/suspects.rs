@@ -24,6 +24,8 @@ const PRECEDENTS_MAX: usize = 1000;
 pub(crate) enum Blame {
     /// The broker will never accept the message.
     Message,
+    /// The broker denies the message, or has withdrawn the access of the connection. Only the former happens again.
+    MessageOrAccess,
     /// The broker throttles, or it or the network has trouble that may pass.
     Broker,
     Unclear,
@@ -32,9 +34,9 @@ pub(crate) enum Blame {
 impl Blame {
     pub(crate) fn of(error: &ClientError) -> Self {
         match error {
-            // A broker also sends this code when it withdraws the access of the whole connection.
-            ClientError::Closed | ClientError::Disconnected(ReasonCode::NotAuthorized, _) => Self::Unclear,
+            ClientError::Disconnected(ReasonCode::NotAuthorized, _) => Self::MessageOrAccess,
             ClientError::Disconnected(code, _) => Self::of_code(*code),
+            ClientError::Closed => Self::Unclear,
             _ => Self::Broker,
         }
     }
