@@ -37,7 +37,6 @@ const NAME: &str = "name=";
 const LAYOUT: &str = "listeners=";
 const UNANSWERED: &str = "unanswered";
 const SHARES_NAME: &str = "shares-name";
-const DISPLACED: &str = "displaced";
 const LOOK_AGAIN: Duration = Duration::from_secs(1);
 
 /// Another node that this node has found by gossip.
@@ -51,9 +50,10 @@ pub(crate) struct KnownNode {
     pub(crate) name: Option<String>,
     /// Whether the node has run beside another one with its name, which then does not show that it was replaced.
     pub(crate) shares_name: bool,
-    /// Whether an existing node has moved to its address, which then does not show that it was replaced. Container
-    /// platforms hand out addresses anew at each start.
-    pub(crate) is_displaced: bool,
+    /// Whether a new node has appeared at its address. An existing node there proves nothing, because container
+    /// platforms hand out addresses anew at each start. This is not stored: it only bridges the time until gossip
+    /// reports the death.
+    pub(crate) has_successor: bool,
     /// Whether the node has ever responded to this one. If not, it may have been down before this node joined.
     pub(crate) has_answered: bool,
     /// Listeners that the node had last.
@@ -213,10 +213,10 @@ fn updated(
         let (run, name) = (member.run, describe(member.run.node).name);
         let shares_name = has_namesake(run.node) || known.is_some_and(|it| it.shares_name && it.name == name);
         let layout = known.map(|known| known.layout.clone()).unwrap_or_default();
-        let is_displaced = known.is_some_and(|it| it.is_displaced && it.run == run);
+        let has_successor = known.is_some_and(|it| it.has_successor && it.run == run);
         nodes.insert(
             run.node,
-            KnownNode { run, addr, last_seen, name, shares_name, is_displaced, has_answered, layout },
+            KnownNode { run, addr, last_seen, name, shares_name, has_successor, has_answered, layout },
         );
     }
     let nowhere = SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0));
@@ -229,7 +229,7 @@ fn updated(
             last_seen: LastSeen::Gone,
             name: None,
             shares_name: false,
-            is_displaced: false,
+            has_successor: false,
             has_answered: false,
             layout: Layout::default(),
         };
@@ -240,12 +240,12 @@ fn updated(
     }
     let live = members.nodes.values().filter(|member| member.state.is_live());
     for holder in live {
-        let has_moved = before.get(&holder.run.node).is_some_and(|known| known.addr != holder.addr);
+        let is_new = holder.run.node != members.me && !before.contains_key(&holder.run.node);
         for node in nodes.values_mut().filter(|node| node.addr == holder.addr && node.run.node != holder.run.node) {
-            // A node that has answered this one had another address at the time.
-            node.is_displaced |= has_moved || holder.run.node == members.me && node.has_answered;
-            if !node.is_displaced && !is_live(node.run.node) {
-                node.last_seen = LastSeen::Gone;
+            // A node that has never answered may have ended before this one joined.
+            node.has_successor |= is_new || !node.has_answered;
+            if node.has_successor && !is_live(node.run.node) {
+                (node.last_seen, node.has_successor) = (LastSeen::Gone, false);
             }
         }
     }
@@ -272,10 +272,9 @@ fn print<'a>(nodes: impl Iterator<Item = &'a KnownNode>) -> String {
         let state = LastSeen::ALL.iter().find(|(state, _)| *state == node.last_seen).map_or("met", |(_, name)| name);
         let mut line = format!("{} {} {} {state}", node.run.node, node.run.incarnation.0, node.addr);
         let name = node.name.as_ref().map(|name| format!("{NAME}{name}"));
-        let words = [(node.shares_name, SHARES_NAME), (node.is_displaced, DISPLACED), (!node.has_answered, UNANSWERED)];
-        for word in
-            name.as_deref().into_iter().chain(words.into_iter().filter_map(|(holds, word)| holds.then_some(word)))
-        {
+        let words =
+            [name.as_deref(), node.shares_name.then_some(SHARES_NAME), (!node.has_answered).then_some(UNANSWERED)];
+        for word in words.into_iter().flatten() {
             line.extend([" ", word]);
         }
         if let Some(json) = serde_json::to_vec(&node.layout).ok().filter(|_| node.layout != Layout::default()) {
@@ -301,10 +300,9 @@ fn parse(text: &str) -> Option<KnownNodes> {
         let name = words.clone().find_map(|word| word.strip_prefix(NAME)).map(str::to_owned);
         let json = words.clone().find_map(|word| Base64::decode_vec(word.strip_prefix(LAYOUT)?).ok());
         let layout = json.and_then(|json| serde_json::from_slice(&json).ok()).unwrap_or_default();
-        let has = |wanted| words.clone().any(|word| word == wanted);
-        let (shares_name, is_displaced, has_answered) = (has(SHARES_NAME), has(DISPLACED), !has(UNANSWERED));
-        let run = NodeRun { node, incarnation };
-        Some((node, KnownNode { run, addr, last_seen, name, shares_name, is_displaced, has_answered, layout }))
+        let shares_name = words.clone().any(|word| word == SHARES_NAME);
+        let (run, has_answered) = (NodeRun { node, incarnation }, words.all(|word| word != UNANSWERED));
+        Some((node, KnownNode { run, addr, last_seen, name, shares_name, has_successor: false, has_answered, layout }))
     };
     lines.map(node).collect()
 }
@@ -391,7 +389,10 @@ mod tests {
         all.nodes.values_mut().for_each(|member| member.rpc = Some(true));
         let restarted = members(&[(1, 3, alive), (2, 4, alive)]);
         let nodes = update(&update(&update(&KnownNodes::new(), &all), &restarted), &restarted);
-        assert_eq!(states(&nodes), [(2, LastSeen::Met), (3, LastSeen::Met), (4, LastSeen::Met)]);
+        let waiting = [(2, LastSeen::Met), (3, LastSeen::Met), (4, LastSeen::Met)];
+        assert_eq!(states(&nodes), waiting);
+        let swapped_back = members(&[(1, 1, alive), (3, 3, alive), (4, 4, alive)]);
+        assert_eq!(states(&update(&nodes, &swapped_back)), waiting);
     }
 
     #[test]

@@ -157,7 +157,7 @@ mod tests {
                 last_seen: LastSeen::Met,
                 name: None,
                 shares_name,
-                is_displaced: false,
+                has_successor: false,
                 has_answered: true,
                 layout: mqtt_auth::Layout::default(),
             };
