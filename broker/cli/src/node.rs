@@ -145,7 +145,7 @@ pub(crate) fn find<'a>(nodes: impl IntoIterator<Item = &'a Member>, wanted: &str
             "no node has the name, address or id {wanted:?}; `hermod status` lists the nodes"
         ))),
         (Some(_), Some(_)) => Err(CliError::NotFound(format!(
-            "more than one node matches {wanted:?}; give the port or more digits of the id"
+            "more than one node matches {wanted:?}; give the port, the name or more digits of the id"
         ))),
     }
 }

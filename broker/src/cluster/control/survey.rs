@@ -118,7 +118,10 @@ impl Control {
         let members = self.cluster.members().borrow().clone();
         let peer = self.rpc.peer(node).filter(|_| !self.known_nodes.is_gone(node, &members))?;
         if let Some((_, cause)) = peer.refusal() {
-            return Some(format!("it runs, but can't be called: {cause}. Correct that instead of recovering"));
+            return Some(format!(
+                "it runs, but can't be called: {cause}. Correct that instead of recovering, or evict the node if \
+                 another one has its address"
+            ));
         }
         let gossips = members.get(node).is_some_and(|member| member.state == MemberState::Alive);
         match &peer.reach {
