@@ -44,9 +44,9 @@ impl CanStopArgs {
             let why =
                 "the queried node was evicted or has failed, so its view is outdated; query another one with --api";
             api.get_text("/health").map_err(|_| CliError::Unfinished(why.to_owned()))?;
-            if node.state == "dead" && !health.ranges.iter().any(|range| range.is_available) {
+            if !health.ranges.iter().all(|range| range.is_available) {
                 return Err(CliError::Unfinished(format!(
-                    "the queried node has no quorum and may be cut off, so node {} may still run; query another one with \
+                    "the queried node lacks a quorum and may be cut off, so node {} may still run; query another one with \
                      --api",
                     node.name
                 )));
