@@ -197,24 +197,34 @@ impl Status {
         if record.plan.active.as_deref() == Some(name) {
             return None;
         }
-        let (store, range) = self.last_copy_on(node, name)?;
+        let lack = self.lack_of_copy_without(node, name, limit)?;
         Some(format!(
-            "the active region refuses all clients once {name} has had no replica of range {range} of store {store} for \
-             {limit} s; start its stopped nodes and undo their drains, or run `hermod region max-lag off`"
+            "the active region refuses all clients once {name} has {lack} for {limit} s; start its stopped nodes and undo \
+             their drains, or run `hermod region max-lag off`"
         ))
     }
 
-    /// Returns a range of which a region has no replica without `node` and the drained nodes, but has one with `node`.
-    fn last_copy_on(&self, node: NodeId, region: &str) -> Option<(&'static str, u64)> {
-        let missing = |stops: bool| {
+    /// Returns what the copy of a region lacks without `node` and the drained nodes, but has with `node`.
+    fn lack_of_copy_without(&self, node: NodeId, region: &str, limit_secs: u64) -> Option<String> {
+        let copy = |stops: bool| {
             let mut stores: Vec<_> = self.controls.iter().map(|control| control.landscape()).collect();
             for store in &mut stores {
                 store.nodes.retain(|id, it| if *id == node { !stops } else { !it.draining });
             }
-            self.active_region.agent.copy_in(region, &stores).err().unwrap_or_default()
+            self.active_region.agent.copy_in(region, &stores)
         };
-        let anyway = missing(false);
-        missing(true).into_iter().find(|range| !anyway.contains(range))
+        let follows = |lag_millis: Option<u64>| lag_millis.is_some_and(|lag| lag < limit_secs * 1000);
+        match (copy(false), copy(true)) {
+            (with, Err(missing)) => {
+                let anyway = with.err().unwrap_or_default();
+                let (store, range) = missing.into_iter().find(|range| !anyway.contains(range))?;
+                Some(format!("had no replica of range {range} of store {store}"))
+            }
+            (Ok(with), Ok(without)) if follows(with.lag_millis) && !follows(without.lag_millis) => {
+                Some("been behind, as its other nodes are,".to_owned())
+            }
+            (_, Ok(_)) => None,
+        }
     }
 
     /// Returns why a promotion in progress may need `node`: for its replicas, or for the quorum that ends the leases.
