@@ -347,7 +347,7 @@ impl<S> Pipeline<'_, S> {
         } else if let Some(wait) = self.heartbeat {
             network.heartbeats.call(&network.mesh, self.node, body, wait, network.append_deadline)
         } else {
-            network.mesh.call(self.node, Lane::Raft, Service::RAFT, body, self.pace.deadline())
+            network.mesh.call(self.node, Lane::Raft, Service::RAFT, body, self.pace.deadline(self.bytes + bytes))
         };
         let last = last_of(request);
         if let Some(catch_up) = self.catch_up.as_mut().filter(|_| !request.entries.is_empty()) {
@@ -577,7 +577,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn ranges_that_share_a_slow_link_catch_up() {
-        for (ranges, count, size) in [(1, 400, 128 << 10), (10, 80, 128 << 10), (1, 50, 1 << 20)] {
+        for (ranges, count, size) in [(1, 400, 128 << 10), (10, 80, 128 << 10), (1, 50, 1 << 20), (1, 1, 3 << 20)] {
             let hub = MemHub::default();
             let (peers, _follower) = (peers(&hub, Fence::new(None)), slow_follower(&hub));
             let all = futures_util::future::join_all((0..ranges).map(|_| replicate(peers.clone(), count, size)));

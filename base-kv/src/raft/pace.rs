@@ -8,10 +8,13 @@ use std::time::Duration;
 /// Limits of the bytes in flight. The maximum also limits how much waits to be written to the replica's Raft log.
 const WINDOW_MIN: usize = 16 << 10;
 const WINDOW_MAX: usize = 8 << 20;
-/// Longest time limit, as a multiple of the normal one. A dead node does not need it: its connection ends much sooner.
+/// Bytes per second for which the time limit allows from the start, so that a large entry is sent only once.
+const SLOW_LINK: u32 = 50_000;
+/// Factor by which timeouts can extend the normal time limit. A dead node does not need it: its connection ends much
+/// sooner.
 const STRETCH_MAX: u32 = 128;
 
-/// Window and time limit for the append requests to one replica. Both stay as they are while replies arrive in time.
+/// Window and time limit for the append requests to one replica. They stay as they are while replies arrive in time.
 #[derive(Debug)]
 pub(super) struct Pace {
     normal: Duration,
@@ -25,9 +28,9 @@ impl Pace {
         Self { normal, deadline: normal, window: WINDOW_MAX }
     }
 
-    /// Returns the time limit for the next request.
-    pub(super) fn deadline(&self) -> Duration {
-        self.deadline
+    /// Returns the time limit for the next request. `in_flight` includes its own bytes.
+    pub(super) fn deadline(&self, in_flight: usize) -> Duration {
+        self.deadline + Duration::from_secs(in_flight as u64) / SLOW_LINK
     }
 
     /// Returns whether another request may follow these bytes in flight.
@@ -61,8 +64,11 @@ mod tests {
         let normal = Duration::from_secs(1);
         let mut pace = Pace::new(normal);
         (0..20).for_each(|_| pace.timed_out());
-        assert_eq!((pace.deadline(), pace.has_room(0), pace.has_room(WINDOW_MIN)), (normal * STRETCH_MAX, true, false));
+        assert_eq!(
+            (pace.deadline(0), pace.has_room(0), pace.has_room(WINDOW_MIN)),
+            (normal * STRETCH_MAX, true, false)
+        );
         (0..8).for_each(|_| pace.accepted(1 << 20, Duration::from_millis(10)));
-        assert_eq!((pace.deadline(), pace.has_room(WINDOW_MAX - 1), pace.has_room(WINDOW_MAX)), (normal, true, false));
+        assert_eq!((pace.deadline(0), pace.has_room(WINDOW_MAX - 1), pace.has_room(WINDOW_MAX)), (normal, true, false));
     }
 }
