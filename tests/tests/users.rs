@@ -348,6 +348,24 @@ fn device<'a>(login: &'a str, client_id: &'a str) -> Connect<'a> {
 }
 
 #[test]
+fn a_removed_user_is_disconnected_before_a_message_is_refused() -> io::Result<()> {
+    let node =
+        Node::start(NodeSetup { top: "auth: {providers: [clusterUsers]}\n".to_owned(), ..NodeSetup::default() })?;
+    let user = json!({"name": "ann", "password": "a random password", "isRandom": true}).to_string();
+    for _ in 0..20 {
+        let (status, why) = node.ask("POST /api/v1/users", &[], &user)?;
+        assert!(status < 300, "{why}");
+        let login = Connect { login: Some(("ann", "a random password")), ..Connect::clean(Level::V5, "ann") };
+        let mut client = Client::connect(node.mqtt(), &login)?;
+        let codes = std::iter::from_fn(move || client.publish("a", "x", 1, false).ok());
+        let refusals = std::thread::spawn(move || codes.filter(|code| *code >= 0x80).count());
+        node.ask("DELETE /api/v1/users/ann", &[], "")?;
+        assert_eq!(refusals.join().ok(), Some(0));
+    }
+    Ok(())
+}
+
+#[test]
 fn a_plain_rename_applies_to_a_tenant_once_its_old_user_is_removed() -> io::Result<()> {
     let arguments = vec![IN_USE.to_owned(), "-Dauth.renamedUsers=old=new".to_owned()];
     let node = Node::start(NodeSetup { arguments, ..NodeSetup::default() })?;

@@ -95,6 +95,10 @@ impl Shard {
                     Action::Publish { op, message, inbound } => {
                         let permissions = conn.identity.permissions(&self.node.access);
                         let is_allowed = permissions.may_publish(&message.topic, message.qos, message.retain);
+                        // The client leaves before it gets a final refusal, so it keeps its messages with QoS 1 and 2.
+                        if !permissions.may_connect() {
+                            events.push_back(conn.access_is_withdrawn());
+                        }
                         let decided = conn.may_publish(&message);
                         let ruling = if is_allowed { decided.unwrap_or(Ruling::Allowed) } else { Ruling::Denied };
                         let next = Published {
