@@ -12,6 +12,7 @@ use bytestring::ByteString;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use inbox_api::{InboxError, PendingWill};
+use mqtt_transport::StoredChain;
 use std::sync::{Arc, Weak};
 
 /// Answer of a node that has not applied all access changes that the asking node has. A node that lacks the listener
@@ -97,7 +98,9 @@ impl Node {
     fn answer_about_will(&self, question: &Question) -> Bytes {
         let Question { access_changes, client, owner, will, certificates } = question;
         if self.lacks_listener_of(will) {
-            return Bytes::new();
+            // Another listener of this node may have the CA.
+            let is_revoked = StoredChain::new(&self.tls, certificates).is_revoked();
+            return if is_revoked { Bytes::from_static(&[1, 0]) } else { Bytes::new() };
         }
         if !self.refresh_access_if_behind() || self.access_changes() < *access_changes {
             return BEHIND.into();
