@@ -308,7 +308,7 @@ impl Gate {
     /// # Errors
     /// Returns the reason for the refusal, which is also the HTTP response.
     pub fn open_for_reading(&self, needs: Role, address: SocketAddr, headers: &HeaderMap) -> Result<Caller, Denied> {
-        let caller = self.caller(address, headers)?;
+        let caller = self.caller(needs, address, headers)?;
         if caller.role < needs {
             return Err(Denied::Role { name: caller.name, has: caller.role, needs });
         }
@@ -326,7 +326,7 @@ impl Gate {
         holder.is_none_or(|holder| holder.version.is_some())
     }
 
-    fn caller(&self, address: SocketAddr, headers: &HeaderMap) -> Result<Caller, Denied> {
+    fn caller(&self, needs: Role, address: SocketAddr, headers: &HeaderMap) -> Result<Caller, Denied> {
         let caller = |Holder { name, role, tenant, version }| {
             let (is_confined, token_version) = (tenant.is_some(), version);
             Caller { name, address, role, tenant, is_confined, token_version, requires_commit: false }
@@ -349,7 +349,7 @@ impl Gate {
             && names_this_machine(headers)
             && !is_proxied(headers)
             && other_page.is_none()
-            && !is_embedded_elsewhere(headers);
+            && !is_made_by_other_site(needs, headers);
         // The check of the program takes the longest.
         if may_be_own && self.is_own_program.get().is_some_and(|is_own_program| is_own_program(address)) {
             return Ok(caller(Holder::of_cluster("this machine", Role::Administer)));
@@ -412,10 +412,11 @@ fn is_proxied(headers: &HeaderMap) -> bool {
     headers.keys().any(|name| is_from_proxy(name.as_str()))
 }
 
-/// Returns whether another site's page loads the response, for example as an image. Such a request has no `Origin`.
-fn is_embedded_elsewhere(headers: &HeaderMap) -> bool {
-    headers.get("sec-fetch-site").is_some_and(|site| site == "cross-site" || site == "same-site")
-        && headers.get("sec-fetch-dest").is_none_or(|destination| destination != "document")
+/// Returns whether another site has made a request without an `Origin`, as for an image. It may only link to a page
+/// that changes nothing.
+fn is_made_by_other_site(needs: Role, headers: &HeaderMap) -> bool {
+    let is_link = needs == Role::View && headers.get("sec-fetch-dest").is_some_and(|target| target == "document");
+    headers.get("sec-fetch-site").is_some_and(|site| site == "cross-site" || site == "same-site") && !is_link
 }
 
 /// Returns [`Denied::OtherPage`] if the request was made by a web page from another site.
@@ -497,9 +498,10 @@ mod tests {
         ] {
             assert_eq!(ask(&gate, Role::View, OWN, &[HOST, foreign]), Err(Denied::OnlyHere), "{foreign:?}");
         }
-        let linked =
-            |dest| ask(&gate, Role::View, OWN, &[HOST, ("sec-fetch-site", "cross-site"), ("sec-fetch-dest", dest)]);
-        assert_eq!([linked("document"), linked("image")], [Ok(Role::Administer), Err(Denied::OnlyHere)]);
+        let loads = |needs, target| {
+            ask(&gate, needs, OWN, &[HOST, ("sec-fetch-site", "cross-site"), ("sec-fetch-dest", target)]).is_ok()
+        };
+        assert!(loads(Role::View, "document") && !loads(Role::View, "image") && !loads(Role::Administer, "document"));
         assert_eq!(ask(&gate, Role::View, OWN, &[("host", "rebound.example")]), Err(Denied::OnlyHere));
         assert_eq!(ask(&Gate::default(), Role::View, OWN, &[HOST]), Err(Denied::OnlyHere));
     }
