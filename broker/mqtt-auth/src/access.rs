@@ -471,7 +471,7 @@ impl Access {
                 Answer::Refuse(Refusal::Unavailable) if provider.checks_signatures() => {
                     of_other_key = Some(Refusal::Unavailable);
                 }
-                Answer::Refuse(refusal) => return Decision::Refuse(refusal),
+                Answer::Refuse(refusal) => return self.refuse(refusal, info, first).await,
                 Answer::Accept(grant) if first > 0 && !is_for_named(&grant, info) => {
                     let why = "the credentials belong to a different user than the client's certificate";
                     return Decision::Refuse(Refusal::Invalid(why));
@@ -480,7 +480,7 @@ impl Access {
             }
         }
         if let Some(refusal) = of_other_key.or(unknown_token.map(Refusal::Invalid)) {
-            return Decision::Refuse(refusal);
+            return self.refuse(refusal, info, first).await;
         }
         let has_name = !self.providers.is_empty() && login_name(info).is_some();
         let refusal = match (why, self.anonymous) {
@@ -493,6 +493,16 @@ impl Access {
                 return Decision::Accept(Box::default(), self.acceptance(None, Rights::Node, info));
             }
         };
+        self.refuse(refusal, info, first).await
+    }
+
+    /// Refuses a client after the same time, whichever provider from the index `first` on has its user, if any.
+    async fn refuse(&self, refusal: Refusal, info: &ConnectInfo, first: usize) -> Decision {
+        for (_, provider) in self.providers.iter().skip(first) {
+            if let Err(instead) = provider.delay_refusal(info).await {
+                return Decision::Refuse(instead);
+            }
+        }
         Decision::Refuse(refusal)
     }
 

@@ -288,6 +288,19 @@ async fn the_password_of_an_unknown_user_is_not_tried_as_that_of_another() {
 }
 
 #[tokio::test]
+async fn only_a_refused_client_waits_for_the_decoy_of_another_provider() {
+    // The check of this user's hash is remembered, because the decoy is its password.
+    let (decoy, files) = ("no user has this name", Files::new(&[("dev", "secret")], None));
+    let hash = hash_password(decoy.as_bytes(), HashCost::minimal()).unwrap();
+    files.write("admins", &format!("admin:{hash}\n"));
+    let providers = ["admins", "users"].map(|name| users_in(&files.path(name))).into();
+    let access = Access::open(AccessConfig { providers, ..AccessConfig::default() }).unwrap();
+    let was_checked = || access.fingerprints.is_right(&access.fingerprints.of(&hash, decoy.as_bytes()));
+    assert!(login(&access, &connect(Some("dev"), "secret", THERE)).await.is_ok() && !was_checked());
+    assert!(login(&access, &connect(Some("nobody"), "secret", THERE)).await.is_err() && was_checked());
+}
+
+#[tokio::test]
 async fn a_remembered_password_counts_until_its_line_changes() {
     let files = Files::new(&[("ann", "secret"), ("bob", "other")], None);
     let access = files.open();

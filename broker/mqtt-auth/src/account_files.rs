@@ -40,6 +40,10 @@ fn read_users(path: &Path) -> Result<Parsed<Users>, ProviderError> {
 
 #[async_trait]
 impl Provider for UsersFile {
+    async fn delay_refusal(&self, info: &ConnectInfo) -> Result<(), Refusal> {
+        self.passwords.check_decoy(&*self.file.content(), info).await
+    }
+
     async fn login(&self, info: &ConnectInfo) -> Answer {
         answer(self.passwords.check(|| self.file.content(), info).await, info, |_, user| Ok(Grant::to(user)))
     }
@@ -101,6 +105,10 @@ impl DynamicSecurityFile {
 
 #[async_trait]
 impl Provider for DynamicSecurityFile {
+    async fn delay_refusal(&self, info: &ConnectInfo) -> Result<(), Refusal> {
+        self.passwords.check_decoy(&*self.file.content(), info).await
+    }
+
     async fn login(&self, info: &ConnectInfo) -> Answer {
         answer(self.passwords.check(|| self.file.content(), info).await, info, |file, user| {
             if file.is_disabled(&user) {

@@ -10,7 +10,7 @@ pub(crate) trait Accounts: Send + Sync + 'static {
     /// Returns the hash of a user's password.
     fn hash(&self, name: &str) -> Option<&str>;
 
-    /// Returns the hash of a user with a similar name. The password for an unknown user name is checked against it, so
+    /// Returns the hash of a user with a similar name. For an unknown user name, a decoy is checked against it, so
     /// that the refusal takes as long as for a known name.
     fn hash_near(&self, name: &str) -> Option<&str>;
 
@@ -57,11 +57,10 @@ impl Passwords {
         loop {
             let accounts = current();
             let known = accounts.hash(name);
-            let Some(hash) = known.or_else(|| accounts.hash_near(name)) else {
+            let Some(hash) = known else {
                 return if accounts.has(name) { Checked::Wrong } else { Checked::UnknownUser };
             };
-            // A correct password is remembered, so the time of the refusal would confirm a guess for the neighbor.
-            let is_right = match self.is_right(hash, if known.is_some() { password } else { DECOY }).await {
+            let is_right = match self.is_right(hash, password).await {
                 // PBKDF2 and bcrypt can't tell zero bytes from the empty password.
                 Ok(is_right) => is_right && password.iter().any(|byte| *byte != 0),
                 Err(refusal) => return Checked::Refused(refusal),
@@ -70,11 +69,17 @@ impl Passwords {
             if current().hash(name) != known {
                 continue;
             }
-            return match known {
-                Some(_) if is_right => Checked::Right(accounts),
-                None if !accounts.has(name) => Checked::UnknownUser,
-                _ => Checked::Wrong,
-            };
+            return if is_right { Checked::Right(accounts) } else { Checked::Wrong };
+        }
+    }
+
+    /// Takes as long as [`Self::check`] would, if the accounts have no password for the client.
+    pub(crate) async fn check_decoy(&self, accounts: &impl Accounts, info: &ConnectInfo) -> Result<(), Refusal> {
+        let name = info.username.as_deref().filter(|name| info.exchange.is_none() && accounts.hash(name).is_none());
+        // A correct password is remembered, so the client's own would confirm a guess for the neighbor.
+        match name.and_then(|name| accounts.hash_near(name)) {
+            Some(hash) => self.is_right(hash, DECOY).await.map(drop),
+            None => Ok(()),
         }
     }
 

@@ -233,6 +233,10 @@ impl ProviderKind for ClusterAccounts {
 
 #[async_trait]
 impl Provider for ClusterAccounts {
+    async fn delay_refusal(&self, info: &ConnectInfo) -> Result<(), Refusal> {
+        self.passwords.check_decoy(&Lookup::of(&self.users, info.username.as_deref().unwrap_or_default()), info).await
+    }
+
     async fn login(&self, info: &ConnectInfo) -> Answer {
         let is_unavailable = AtomicBool::new(false);
         let look_up = || {

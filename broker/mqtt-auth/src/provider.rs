@@ -28,6 +28,16 @@ pub trait Provider: Send + Sync + 'static {
     /// broker waits for the decision without a time limit. If the client disconnects, the broker drops the future.
     async fn login(&self, info: &ConnectInfo) -> Answer;
 
+    /// Takes as long as the check of a password, if the provider has none for a client that is being refused. The time
+    /// of the refusal then does not reveal whether the user exists.
+    ///
+    /// # Errors
+    /// Fails as the check of a password would, for example under overload.
+    async fn delay_refusal(&self, info: &ConnectInfo) -> Result<(), Refusal> {
+        let _ = info;
+        Ok(())
+    }
+
     /// Starts background work, such as fetching keys. A node calls this once in a Tokio runtime, possibly after the
     /// first login. A check of the configuration never does.
     fn start(&self) {}
