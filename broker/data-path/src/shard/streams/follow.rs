@@ -63,7 +63,10 @@ impl Follower {
 
     /// Returns the start for a range that did not answer before SUBACK.
     fn late_start(&self) -> Start {
-        Some(self.shared.subscription.start).filter(|start| *start != Start::Now).unwrap_or(self.since.get())
+        match (self.shared.subscription.start, self.since.get()) {
+            (Start::Now, since) | (_, since @ Start::First) => since,
+            (start, _) => start,
+        }
     }
 
     /// Follows the stream until the subscription ends. While the stream does not exist, waits for it. `outcome` gets
@@ -100,8 +103,8 @@ impl Follower {
         let group = subscription.group.clone().map(|name| Group { name, filter: subscription.filter.clone() });
         let opened = Opened { stream, worker: group.map(|group| (group, worker)) };
         if let Some((group, worker)) = &opened.worker {
-            // A range may have missed the creation of the group, so `now` would skip its messages since then.
-            let start = if start == Start::Now && self.is_idle(&opened.stream, group).await {
+            // A range may have missed the creation of the group, so `now` or `-5s` would skip its messages since then.
+            let start = if start != Start::First && self.is_idle(&opened.stream, group).await {
                 self.since.set(Start::First);
                 Start::First
             } else {
