@@ -47,14 +47,17 @@ impl SeenQuotas {
         if before.is_some_and(|it| it.fits && it.quota <= quota && (allowed <= it.allowed || is_restoring)) {
             return true;
         }
-        let now = Seen { quota, allowed, fits: allowed <= quota || used <= quota };
+        // Retention keeps the streams a tenth of the quota below this.
+        let queued = own().next().map_or(0, |view| view.details.queued_bytes);
+        let room = quota.saturating_sub(queued).max(quota / 2 + quota / 10);
+        let now = Seen { quota, allowed, fits: allowed <= room || used <= room };
         // The rest of the messages may be in a range that does not answer, or still in the backup.
-        if now.fits && allowed > quota && (is_restoring || !catalog.silent.is_empty()) {
+        if now.fits && allowed > room && (is_restoring || !catalog.silent.is_empty()) {
             return false;
         }
         if !now.fits && before != Some(now) {
             warn!(
-                "the streams of the tenant {:?} have {}, more than its quota TotalPersistentSessionSpaceBytes of {}, so \
+                "the streams of the tenant {:?} have {}, more than its quota TotalPersistentSessionSpaceBytes of {} leaves, so \
                  its new messages are refused; raise the quota, or run `hermod stream change --max-size`",
                 tenant.as_str(),
                 size(used),
@@ -142,6 +145,20 @@ mod tests {
     use super::super::successor;
     use super::*;
     use stream_api::{Settings, StreamId};
+
+    #[test]
+    fn a_quota_that_is_too_small_for_the_streams_and_queues_together_is_not_enforced_at_the_start() {
+        let (tenant, mut catalog) = (TenantId::default(), Catalog::default());
+        let settings = Settings { max_bytes: 2000, ..Settings::default() };
+        let (stream, (groups, details)) =
+            (successor(&catalog, (&tenant, "t"), StreamId::new(1), settings), Default::default());
+        let mut view = StreamView { stream, partitions: 0, messages: 0, bytes: 0, oldest: None, groups, details };
+        for (bytes, queued, is_enforced) in [(900, 0, true), (500, 600, true), (900, 400, false)] {
+            (view.bytes, view.details.queued_bytes) = (bytes, queued);
+            catalog.streams.insert((tenant.clone(), "t".to_owned()), view.clone());
+            assert_eq!(SeenQuotas::default().is_enforced(&catalog, &tenant, 1000), is_enforced, "{bytes}, {queued}");
+        }
+    }
 
     #[test]
     fn a_copy_takes_no_room_from_a_live_stream() {
