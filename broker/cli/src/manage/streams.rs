@@ -219,7 +219,10 @@ fn show(stream: Stream) -> String {
     }
     match table.is_empty() {
         true if !stream.missing.is_empty() => head,
-        true => format!("{head}no group reads it; a worker subscribes to '$share/stream:{name}:GROUP/#' with QoS 1\n"),
+        true => format!(
+            "{head}no group reads it; a worker subscribes to '$share/stream:{name}:GROUP/{}' with QoS 1\n",
+            stream.example_filter()
+        ),
         false => format!("{head}\n{table}{}", stream.groups.iter().map(remarks).collect::<String>()),
     }
 }

@@ -153,6 +153,13 @@ pub struct StreamWorker {
 }
 
 impl Stream {
+    /// Returns a filter with which a worker gets the stream's messages. `#` matches no topic that begins with `$`.
+    #[must_use]
+    pub fn example_filter(&self) -> &str {
+        let only_system = self.topics.iter().all(|topic| topic.starts_with('$'));
+        self.topics.first().filter(|_| only_system).map_or("#", String::as_str)
+    }
+
     /// Describes the stored messages: `3.1 GB of 5.0 GB, back to 4 d 2 h ago`.
     #[must_use]
     pub fn fill(&self) -> String {
