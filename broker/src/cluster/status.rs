@@ -50,12 +50,20 @@ struct Votes {
     /// Size of a majority.
     needed: usize,
     live: usize,
-    /// Live voters on other nodes that are neither drained nor being stopped, and whose disks are not full.
+    /// Live voters on other nodes that are neither drained nor being stopped, have caught up, and have disk space.
     staying: usize,
     /// Such nodes, with or without a vote.
     staying_nodes: usize,
     /// The members are being changed, so the range may need more of these voters than a majority.
     is_changing: bool,
+}
+
+/// Returns whether the voter of a range on `node` has not caught up. Commits would wait until it has.
+fn is_out_of_sync(diagnosis: &Diagnosis, range: &RangeHealth, node: NodeId) -> bool {
+    diagnosis.problems.iter().filter(|problem| problem.range == Some(range.range)).any(|problem| match &problem.kind {
+        ProblemKind::UnderReplicated { missing, .. } => missing.iter().any(|(_, home, _)| *home == node),
+        _ => false,
+    })
 }
 
 impl Votes {
@@ -392,11 +400,12 @@ impl Status {
                     replicas.any(|it| it.replica == *id && it.role == Role::Stopped)
                 };
                 let homes = || range.voters.iter().filter(|(id, home)| !has_stopped(id, home)).map(|(_, home)| home);
+                let is_behind = |home: &NodeId| is_out_of_sync(&diagnosis, range, *home);
                 let votes @ Votes { all, live, staying, .. } = Votes {
                     all: range.voters.len(),
                     needed: range.voters.len() / 2 + 1,
                     live: homes().filter(|home| is_live(home)).count(),
-                    staying: homes().filter(stays).count(),
+                    staying: homes().filter(stays).filter(|home| !is_behind(home)).count(),
                     staying_nodes: landscape.nodes.keys().filter(stays).filter(may_vote).count(),
                     is_changing: diagnosis.is_changing(range.range),
                 };
@@ -406,6 +415,9 @@ impl Status {
                         0 => String::new(),
                         _ if homes().any(|home| *home != node && is_live(home) && is_full(*home)) => {
                             ", but one of them has a full disk".to_owned()
+                        }
+                        _ if homes().any(|home| *home != node && is_live(home) && is_behind(home)) => {
+                            ", but one of them is behind".to_owned()
                         }
                         others => format!(", and {others} of the others may stop too"),
                     };
