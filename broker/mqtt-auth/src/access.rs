@@ -421,7 +421,13 @@ impl Access {
             }
             _ => {}
         }
-        decision
+        // The guess is counted first, because the client may leave during the delay. A certificate's login had its own.
+        match decision {
+            Decision::Refuse(refusal) if self.certifier(info, first).is_none() => {
+                self.refuse(refusal, info, first).await
+            }
+            decision => decision,
+        }
     }
 
     fn was_signed(&self, accepted: &Acceptance) -> bool {
@@ -471,7 +477,7 @@ impl Access {
                 Answer::Refuse(Refusal::Unavailable) if provider.checks_signatures() => {
                     of_other_key = Some(Refusal::Unavailable);
                 }
-                Answer::Refuse(refusal) => return self.refuse(refusal, info, first).await,
+                Answer::Refuse(refusal) => return Decision::Refuse(refusal),
                 Answer::Accept(grant) if first > 0 && !is_for_named(&grant, info) => {
                     let why = "the credentials belong to a different user than the client's certificate";
                     return Decision::Refuse(Refusal::Invalid(why));
@@ -480,7 +486,7 @@ impl Access {
             }
         }
         if let Some(refusal) = of_other_key.or(unknown_token.map(Refusal::Invalid)) {
-            return self.refuse(refusal, info, first).await;
+            return Decision::Refuse(refusal);
         }
         let has_name = !self.providers.is_empty() && login_name(info).is_some();
         let refusal = match (why, self.anonymous) {
@@ -493,7 +499,7 @@ impl Access {
                 return Decision::Accept(Box::default(), self.acceptance(None, Rights::Node, info));
             }
         };
-        self.refuse(refusal, info, first).await
+        Decision::Refuse(refusal)
     }
 
     /// Refuses a client after the same time, whichever provider from the index `first` on has its user, if any.
