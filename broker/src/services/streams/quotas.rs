@@ -49,10 +49,11 @@ impl SeenQuotas {
         }
         // Retention keeps the streams a tenth of the quota below this.
         let queued = own().next().map_or(0, |view| view.details.queued_bytes);
-        let room = quota.saturating_sub(queued).max(quota / 2 + quota / 10);
+        let least = quota / 2 + quota / 10;
+        let room = quota.saturating_sub(queued).max(least);
         let now = Seen { quota, allowed, fits: allowed <= room || used <= room };
         // The rest of the messages may be in a range that does not answer, or still in the backup.
-        if now.fits && allowed > room && (is_restoring || !catalog.silent.is_empty()) {
+        if now.fits && allowed > least && (is_restoring || !catalog.silent.is_empty()) {
             return false;
         }
         if !now.fits && before != Some(now) {
