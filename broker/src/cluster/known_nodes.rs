@@ -242,8 +242,8 @@ fn updated(
     for holder in live {
         let is_new = holder.run.node != members.me && !before.contains_key(&holder.run.node);
         for node in nodes.values_mut().filter(|node| node.addr == holder.addr && node.run.node != holder.run.node) {
-            // A node that has never answered may have ended before this one joined.
-            node.has_successor |= is_new || !node.has_answered;
+            // This node may hear of the successor first, or be the successor.
+            node.has_successor |= is_new || !before.contains_key(&node.run.node);
             if node.has_successor && !is_live(node.run.node) {
                 (node.last_seen, node.has_successor) = (LastSeen::Gone, false);
             }
