@@ -175,7 +175,9 @@ impl DrainArgs {
             }
             if has_takers && !self.access.json && reported.is_none_or(|at| at.elapsed() >= REPORT_EVERY) {
                 let ranges = count(breaks.len() as u64, "range");
-                output::line(format_args!("other nodes still have to take over votes of node {name}, in {ranges}"))?;
+                output::line(format_args!(
+                    "other nodes still have to take over votes of node {name} or catch up, in {ranges}"
+                ))?;
                 reported = Some(Instant::now());
             }
             std::thread::sleep(ASK_EVERY);
