@@ -10,6 +10,8 @@ SHELL := bash
 SIM := cd tests/sim && cargo run --quiet --profile optimized --
 MOSQUITTO ?= /usr/sbin/mosquitto
 FUZZ_SECONDS ?= 600
+# If clippy is the compiler, as in CI, the build of the tests has found the warnings already, and cargo repeats them.
+CLIPPY := CARGO_BUILD_WARNINGS=deny cargo $(if $(filter clippy-driver,$(RUSTC_WORKSPACE_WRAPPER)),build,clippy)
 
 help: ## lists these commands
 	@grep -E '^[a-z]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:[^#]*## /\t/' | expand -t 15
@@ -48,9 +50,9 @@ lints: toolchain
 	cargo fmt --all --check
 	cd tests/sim && cargo fmt --check
 	scripts/lint.sh
-	cargo clippy --workspace --all-targets --quiet -- -D warnings
-	cd tests/sim && cargo clippy --all-targets --quiet -- -D warnings
-	cargo doc --workspace --no-deps --quiet
+	$(CLIPPY) --workspace --all-targets --quiet
+	cd tests/sim && $(CLIPPY) --all-targets --quiet
+	RUSTC_WORKSPACE_WRAPPER= cargo doc --workspace --no-deps --quiet
 
 # Each of these tests uses two processors. After a panic in a simulation, its test fails, but the test program can't end
 # (src/run.rs): `timeout` then fails too. The last command checks that the simulation finds mutants.
