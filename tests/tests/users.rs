@@ -351,11 +351,12 @@ fn device<'a>(login: &'a str, client_id: &'a str) -> Connect<'a> {
 fn a_removed_user_is_disconnected_before_a_message_is_refused() -> io::Result<()> {
     let node =
         Node::start(NodeSetup { top: "auth: {providers: [clusterUsers]}\n".to_owned(), ..NodeSetup::default() })?;
-    let user = json!({"name": "ann", "password": "a random password", "isRandom": true}).to_string();
+    let user = json!({"name": "ann", "password": "a password that counts as random", "isRandom": true}).to_string();
     for _ in 0..20 {
         let (status, why) = node.ask("POST /api/v1/users", &[], &user)?;
         assert!(status < 300, "{why}");
-        let login = Connect { login: Some(("ann", "a random password")), ..Connect::clean(Level::V5, "ann") };
+        let login =
+            Connect { login: Some(("ann", "a password that counts as random")), ..Connect::clean(Level::V5, "ann") };
         let mut client = Client::connect(node.mqtt(), &login)?;
         let codes = std::iter::from_fn(move || client.publish("a", "x", 1, false).ok());
         let refusals = std::thread::spawn(move || codes.filter(|code| *code >= 0x80).count());
