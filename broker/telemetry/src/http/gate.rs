@@ -416,7 +416,10 @@ fn is_proxied(headers: &HeaderMap) -> bool {
 /// that changes nothing.
 fn is_made_by_other_site(needs: Role, headers: &HeaderMap) -> bool {
     let is_link = needs == Role::View && headers.get("sec-fetch-dest").is_some_and(|target| target == "document");
-    headers.get("sec-fetch-site").is_some_and(|site| site == "cross-site" || site == "same-site") && !is_link
+    let names_other_site =
+        headers.get("sec-fetch-site").is_some_and(|site| site == "cross-site" || site == "same-site");
+    // A prefetch by a speculation rule claims that the user has entered the address.
+    (names_other_site || headers.contains_key("sec-purpose")) && !is_link
 }
 
 /// Returns [`Denied::OtherPage`] if the request was made by a web page from another site.
@@ -493,6 +496,7 @@ mod tests {
         for foreign in [
             ("x-forwarded-for", "10.0.0.9"),
             ("via", "1.1 proxy"),
+            ("sec-purpose", "prefetch"),
             ("origin", "https://elsewhere.example"),
             ("origin", "null"),
         ] {
