@@ -54,20 +54,21 @@ pub(super) fn play(site: &mut Site<'_>, old: &Path, new: &Path) -> io::Result<()
         if is_last && link == "evicted-node" {
             revoke_beside_evicted_node(site, &mut number, nodes[0], nodes[1])?;
         }
+        // The end of that option has upgraded all nodes.
+        let is_last_old = is_last && !(plays_midway(site) && site.setup.is("midway", "evicted-majority"));
         if is_last {
-            // The end of that option has upgraded all nodes.
-            if !(plays_midway(site) && site.setup.is("midway", "evicted-majority")) {
+            if is_last_old {
                 require_commit_at_old_node(site, node)?;
             }
             // An upgraded node commits revocations only while all nodes run.
             change_access(site, &mut number)?;
             access::check(site)?;
         }
-        if is_last && link == "late-node" {
+        if is_last_old && link == "late-node" {
             replace_late_node(site, node)?;
-        } else if is_last && link == "evicted-old-node" {
+        } else if is_last_old && link == "evicted-old-node" {
             left_out::ban_client_of_evicted_node(site, node, nodes[0])?;
-        } else if is_last && link == "evicted-old-admin" {
+        } else if is_last_old && link == "evicted-old-admin" {
             left_out::add_token_at_evicted_node(site, node, nodes[0])?;
         } else {
             site.stop(&[node])?;
