@@ -1,7 +1,8 @@
 //! Settings of the storage of persistent sessions.
 
-use base_types::NodeId;
+use base_types::{NodeId, TenantId};
 use std::time::Duration;
+use stream_api::{Settings, Stream};
 
 /// Settings of the persistent sessions on a node.
 #[derive(Clone, Debug)]
@@ -21,6 +22,9 @@ pub struct InboxConfig {
     /// Time for which a change of persistent sessions is repeated if the Raft group refuses it for a passing reason.
     /// Queueing of messages is not repeated, because their order matters. Default: 5 s.
     pub deadline: Duration,
+    /// Tenant, name and settings of the streams that this node creates in any cluster that lacks them. When two
+    /// clusters meet, such a stream counts as data only if it has messages or groups. Default: none.
+    pub declared_streams: Vec<(TenantId, String, Settings)>,
 }
 
 impl InboxConfig {
@@ -34,7 +38,14 @@ impl InboxConfig {
             readers: 4,
             will_retell: Duration::from_secs(5),
             deadline: Duration::from_secs(5),
+            declared_streams: Vec::new(),
         }
+    }
+
+    /// Returns whether this node would create a stream again with the same settings.
+    pub(crate) fn declares(&self, stream: &Stream) -> bool {
+        let wanted = (&stream.tenant, &stream.name, &stream.settings);
+        self.declared_streams.iter().any(|(tenant, name, settings)| (tenant, name, settings) == wanted)
     }
 
     /// Returns these settings for one of several ranges. Together, all ranges use as much memory and as many threads as

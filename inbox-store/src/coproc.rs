@@ -238,7 +238,11 @@ impl Coproc for InboxCoproc {
             return Ok(());
         }
         // The broker imports streams by itself, but nobody may discard them here. A command without effect shows this.
-        transfer::pieces(keys, &[], &mut |place, _| {
+        let config = self.shared.state.lock().config().clone();
+        transfer::pieces(keys, &[], &mut |place, piece| {
+            if piece.records.is_empty() && piece.positions.is_empty() && config.declares(&piece.stream) {
+                return Visit::More;
+            }
             each(place, command::settle_ended(&[]));
             Visit::Enough
         })

@@ -371,6 +371,30 @@ fn a_cluster_without_data_joins_the_other_one_by_itself() -> io::Result<()> {
 }
 
 #[test]
+fn a_cluster_with_only_an_empty_declared_stream_joins_the_other_one_and_creates_the_stream_there() -> io::Result<()> {
+    let (net, scratch) = (Net::loopback(2), TempDir::new()?);
+    let mut cluster = Cluster::prepare(&net, ClusterSetup { voters: 1, ..ClusterSetup::of(2)? }, scratch.path())?;
+    cluster.launch_with_seeds(0, &[0])?;
+    cluster.change_arguments(vec!["-Dstreams={t: {topics: data, maxSize: 1MB}}".to_owned()]);
+    cluster.launch_with_seeds(1, &[1])?;
+    for node in 0..2 {
+        wait_until("the node serves", LIMIT, || Ok(cluster.get(node, "/ready").is_ok_and(|(code, _)| code == 200)))?;
+    }
+    persistent(cluster.mqtt(0), "stays")?.disconnect()?;
+    // The node with the stream keeps running, so that no start creates the stream again.
+    cluster.change_arguments(Vec::new());
+    cluster.kill(0).and_then(|()| cluster.launch(0))?;
+    wait_until("the stream is in the cluster with the session", LIMIT, || {
+        for node in 0..2 {
+            let body = cluster.get(node, "/ready").map(|(_, body)| body).unwrap_or_default();
+            assert!(!body.contains("hermod archive create"), "{body}");
+        }
+        let has_joined = cluster.run(1, &["client", "stays"])?.0 == Some(0);
+        Ok(has_joined && cluster.run(0, &["stream", "show", "t"])?.0 == Some(0))
+    })
+}
+
+#[test]
 fn a_cluster_gives_up_its_acl_rules_only_if_an_operator_says_so() -> io::Result<()> {
     let (net, scratch) = (Net::loopback(4), TempDir::new()?);
     let mut cluster = apart(&net, &scratch)?;

@@ -5,6 +5,7 @@ use super::limits;
 use super::network::Network;
 use crate::cluster::STORES;
 use crate::operators::gauges::CommitTimes;
+use crate::services::streams::declared;
 use base_kv::{Host, KvConfig, OpenError, Range, RangeSpec};
 use base_kv_api::balance::{Command, Landscape};
 use base_kv_api::{NEWEST_LOG_FORMAT, OLDEST_LOG_FORMAT, RangeClient};
@@ -65,7 +66,8 @@ impl Stores {
         dist.listen(own_routes);
 
         let (events, event_queues) = StoreEvents::new();
-        let inbox = sessions::open(&host, &InboxConfig::new(me.node), &clock)?;
+        let inbox_config = InboxConfig { declared_streams: declared::definitions(config), ..InboxConfig::new(me.node) };
+        let inbox = sessions::open(&host, &inbox_config, &clock)?;
         // A node without a cluster sets the listener in `Running::resume_sessions`.
         if network.cluster.is_some() {
             inbox.listen(events.clone());

@@ -11,6 +11,7 @@ use management::{AskError, Condition};
 use node_config::{DeclaredStream, NodeConfig, override_setting};
 use std::collections::BTreeMap;
 use std::time::Duration;
+use stream_api::Settings;
 use tokio::time::{Instant, sleep};
 use tracing::warn;
 
@@ -19,10 +20,13 @@ const START_WAIT: Duration = Duration::from_secs(15);
 /// Time between two attempts to create a stream that was refused.
 const RETRY_EVERY: Duration = Duration::from_secs(5);
 
-/// Streams of the configuration that this node has not found or created yet.
+/// Streams of the configuration, which this node creates once in each cluster that it belongs to.
 pub(crate) struct Declared {
     service: StreamService,
-    /// Each with the cause for which the last attempt has failed.
+    all: Vec<DeclaredStream>,
+    /// Lineage of the cluster to which `pending` refers.
+    cluster: Option<u64>,
+    /// Streams that this node has not found or created yet, each with the cause for which the last attempt has failed.
     pending: Vec<(DeclaredStream, Option<AskError>)>,
     /// Cause of the current alarm.
     reported: Option<String>,
@@ -36,8 +40,18 @@ impl Declared {
     pub(crate) fn new(service: StreamService, config: &NodeConfig) -> Self {
         Self {
             service,
+            all: config.streams.0.clone(),
+            cluster: None,
             pending: config.streams.0.iter().map(|stream| (stream.clone(), None)).collect(),
             reported: None,
+        }
+    }
+
+    /// Begins again if this node has joined another cluster, because its empty streams stay behind.
+    fn follow_cluster(&mut self) {
+        let Some(now) = self.service.node.dist.lineage().map(|group| group.lineage) else { return };
+        if self.cluster.replace(now).is_some_and(|before| before != now) {
+            self.pending = self.all.iter().map(|stream| (stream.clone(), None)).collect();
         }
     }
 
@@ -71,7 +85,7 @@ impl Declared {
 
     /// Goes on with the remaining streams, and warns of those that differ from the file. Never returns.
     pub(crate) async fn run(mut self) {
-        while !self.pending.is_empty() {
+        while !self.all.is_empty() {
             self.try_all().await;
             self.report();
             sleep(if self.reported.is_some() { RETRY_EVERY } else { LOOK_EVERY }).await;
@@ -80,6 +94,7 @@ impl Declared {
     }
 
     async fn try_all(&mut self) {
+        self.follow_cluster();
         // If the store fails for one stream, it would for the others.
         let mut failure = None;
         for (stream, _) in std::mem::take(&mut self.pending) {
@@ -136,6 +151,12 @@ impl Declared {
         }
         self.reported = cause;
     }
+}
+
+/// Returns the tenant, name and settings of each stream in a configuration.
+pub(crate) fn definitions(config: &NodeConfig) -> Vec<(TenantId, String, Settings)> {
+    let define = |it: &DeclaredStream| Some((it.tenant.clone(), it.name.clone(), it.wanted.new_stream().ok()?));
+    config.streams.0.iter().filter_map(define).collect()
 }
 
 /// Returns why streams of a configuration won't be created, as far as the file and this machine's disk show.
