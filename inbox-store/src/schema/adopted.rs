@@ -4,11 +4,14 @@
 //! Key: kind (1 byte), lineage of the other cluster's Raft group (8 bytes), number that the session had
 //! there (8 bytes), and number of the connection whose will was imported (8 bytes; 0 in the record of a session).
 //! Value: format version (1 byte), then the fields of [`Adopted`], with numbers as varints and the
-//! flags in one byte.
+//! flags in one byte. The end of the queue follows the flags, if it is known.
 //!
 //! Archives of the same range can have different messages under the same number, so further records have the
 //! [`fingerprint`] of each message that came from an archive. Key: that of the session's record, and the number of the
 //! message divided by [`BLOCK`] (8 bytes). Value: the fingerprints (8 bytes each).
+//!
+//! Messages behind the [end of a queue](Adopted::end) have fingerprints too, under the key of [`ANY_RESTORE`] with the
+//! target in place of the connection.
 //!
 //! The records are never deleted; they take a few bytes for each session and archived message.
 
@@ -22,6 +25,8 @@ const WHOLE: u8 = 1;
 const AWAITS_WILL: u8 = 2;
 /// Needs log format 5.
 const HAS_DIVERGED: u8 = 4;
+/// Needs log format 5.
+const HAS_END: u8 = 8;
 
 /// Number of consecutive message numbers whose fingerprints share a record.
 pub(crate) const BLOCK: u64 = 256;
@@ -41,6 +46,9 @@ pub(crate) struct Adopted {
     pub(crate) awaits_will: bool,
     /// Whether an archived message could not keep its number. Later ones don't either, or they would overtake it.
     pub(crate) has_diverged: bool,
+    /// Number behind the queue in a backup. Messages from there on were added by the backup, so a later backup has
+    /// other messages under their numbers.
+    pub(crate) end: Option<u64>,
 }
 
 pub(crate) fn key(lineage: u64, incarnation: u64, attach: u64) -> [u8; 25] {
@@ -70,8 +78,12 @@ pub(crate) fn encode(adopted: &Adopted) -> Vec<u8> {
     out.put_u8(
         (u8::from(adopted.whole) * WHOLE)
             | (u8::from(adopted.awaits_will) * AWAITS_WILL)
-            | (u8::from(adopted.has_diverged) * HAS_DIVERGED),
+            | (u8::from(adopted.has_diverged) * HAS_DIVERGED)
+            | (u8::from(adopted.end.is_some()) * HAS_END),
     );
+    if let Some(end) = adopted.end {
+        put_varint(&mut out, end);
+    }
     out
 }
 
@@ -82,6 +94,7 @@ pub(crate) fn decode(value: Bytes) -> Result<Adopted, WireError> {
         other => return Err(WireError::UnknownFormat(other)),
     }
     let (target, next_seq, flags) = (r.varint()?, r.varint()?, r.u8()?);
+    let end = (flags & HAS_END != 0).then(|| r.varint()).transpose()?;
     r.finish()?;
     Ok(Adopted {
         target,
@@ -89,6 +102,7 @@ pub(crate) fn decode(value: Bytes) -> Result<Adopted, WireError> {
         whole: flags & WHOLE != 0,
         awaits_will: flags & AWAITS_WILL != 0,
         has_diverged: flags & HAS_DIVERGED != 0,
+        end,
     })
 }
 
@@ -99,8 +113,8 @@ mod tests {
 
     proptest! {
         #[test]
-        fn values_round_trip((target, next_seq, whole, awaits_will, has_diverged) in any::<(u64, u64, bool, bool, bool)>()) {
-            let adopted = Adopted { target, next_seq, whole, awaits_will, has_diverged };
+        fn values_round_trip((target, next_seq, whole, awaits_will, has_diverged) in any::<(u64, u64, bool, bool, bool)>(), end: Option<u64>) {
+            let adopted = Adopted { target, next_seq, whole, awaits_will, has_diverged, end };
             prop_assert_eq!(decode(encode(&adopted).into()), Ok(adopted));
         }
     }

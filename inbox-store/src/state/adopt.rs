@@ -55,7 +55,7 @@ fn note_restored(adopted: Adopted, number: u64, space: &mut dyn KvSpace) -> Resu
     Ok(())
 }
 
-/// Returns the archived messages that no import has added yet, and records them. `session` is the key of the record of
+/// Returns the messages that no import has added yet, and records them. `session` is the key of the record of
 /// their session.
 fn take_unknown(
     session: &[u8],
@@ -173,8 +173,14 @@ impl State {
                 self.return_entries(cx, id, adopted, entries, space)?
             }
             (Part::Entries(entries) | Part::SharedEntries(_, entries), Some(adopted)) => {
-                let adopted = self.adopt_entries(cx, adopted, entries, false, options, space)?;
+                let is_queued = |(seq, ..): &(u64, _, _)| adopted.end.is_none_or(|end| *seq < end);
+                let (queued, added) = entries.split_at(entries.partition_point(is_queued));
+                let adopted = self.adopt_entries(cx, adopted, queued, false, options, space)?;
                 note_restored(adopted, incarnation, space)?;
+                // The numbers of these messages must not count as restored.
+                let added =
+                    take_unknown(&adopted::key(adopted::ANY_RESTORE, incarnation, adopted.target), added, space)?;
+                self.adopt_entries(cx, adopted, &added, false, options, space)?;
                 adopted
             }
             (Part::ArchivedEntries(entries), Some(adopted)) if self.inboxes.contains_key(&adopted.target) => {
@@ -198,6 +204,7 @@ impl State {
         options: AdoptOptions,
         space: &mut dyn KvSpace,
     ) -> Result<Adopted, KvError> {
+        let end = from.covered.map(|_| from.next);
         if let Some(inbox) = self.names.get(&from.id).and_then(|incarnation| self.inboxes.get(incarnation)) {
             let target = if inbox.record.owner == from.owner { inbox.incarnation() } else { 0 };
             if target == 0 {
@@ -210,7 +217,7 @@ impl State {
             }
             // Publish a will that was waiting for its delay. A will whose connection was still open is dropped, because
             // the client has a session here.
-            let mut adopted = Adopted { target, ..Adopted::default() };
+            let mut adopted = Adopted { target, end, ..Adopted::default() };
             match (&from.will, from.will_handling) {
                 (None, _) => {}
                 (Some(WillRecord { due: None, .. }), _) | (Some(_), WillHandling::Discard) => {
@@ -261,7 +268,7 @@ impl State {
         self.name(id, version.incarnation);
         self.ledger.stats.inboxes += 1;
         self.inboxes.insert(version.incarnation, Box::new(inbox));
-        let mut adopted = Adopted { target: version.incarnation, whole: true, ..Adopted::default() };
+        let mut adopted = Adopted { target: version.incarnation, whole: true, end, ..Adopted::default() };
         match (&from.will, from.will_handling) {
             (None, _) => {}
             (Some(_), WillHandling::Discard) => self.count_outdated_will(),

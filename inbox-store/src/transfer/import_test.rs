@@ -213,6 +213,20 @@ async fn a_session_that_the_import_creates_keeps_the_messages_of_its_former_subs
 }
 
 #[tokio::test]
+async fn a_message_that_a_backup_has_added_to_a_queue_comes_once_and_hides_none_of_a_newer_backup() {
+    let older = |source| {
+        let mut session = restored(source, 2);
+        session.messages[1].seq = 100;
+        session
+    };
+    let node = Node::new();
+    for (session, queued) in [(older(1), 2), (older(1), 2), (older(2), 2), (restored(3, 4), 5), (older(4), 5)] {
+        node.store.import(session).await.unwrap();
+        assert_eq!(node.store.stats().queued_messages, queued);
+    }
+}
+
+#[tokio::test]
 async fn a_resumed_restore_skips_only_the_messages_that_are_stored() {
     // With `has_empty_queue`, the first attempt leaves the same record as one before log format 5.
     for has_empty_queue in [false, true] {
