@@ -573,17 +573,44 @@ fn the_sessions_of_a_partial_restore_expire_only_when_it_is_completed_replaced_o
     Ok(())
 }
 
-#[test]
-fn a_restore_of_another_part_does_not_complete_a_half_restored_stream() -> io::Result<()> {
+/// Starts a node, and returns it with the backup of a stream `t` with this many large messages, which it has deleted.
+fn backup_of_deleted_stream(messages: usize) -> io::Result<(Node, Vec<u8>)> {
     let (node, large) = (Node::start_default()?, "x".repeat(100_000));
     run(&node, &["stream", "create", "t", "data", "--max-size", "50MB"])?;
     let mut client = guest(node.mqtt())?;
-    for _ in 0..30 {
+    for _ in 0..messages {
         assert!(client.publish("data", &large, 1, false)? < 0x80);
     }
     run(&node, &["backup", "create", "backup"])?;
     run(&node, &["stream", "delete", "t", "--yes"])?;
     let backup = fs::read(node.scratch().join("backup"))?;
+    Ok((node, backup))
+}
+
+#[test]
+fn a_restore_fails_if_its_stream_is_deleted_midway_and_can_be_repeated() -> io::Result<()> {
+    let (node, backup) = backup_of_deleted_stream(60)?;
+    let mut restore = node.command(&["restore", "-", "--only", "streams"])?.stdin(Stdio::piped()).spawn()?;
+    let (mut input, (first, second)) = (restore.stdin.take().unwrap(), backup.split_at(backup.len() / 2));
+    input.write_all(first)?;
+    wait_until("the stream has messages", LIMIT, || {
+        let streams: serde_json::Value = serde_json::from_str(&run(&node, &["stream", "list", "--json"])?)?;
+        Ok(streams[0]["messages"].as_u64() > Some(0))
+    })?;
+    run(&node, &["stream", "delete", "t", "--yes"])?;
+    // The command may end before it has read everything.
+    drop(input.write_all(second));
+    drop(input);
+    assert!(!restore.wait()?.success());
+    run(&node, &["restore", "backup", "--only", "streams"])?;
+    let read = run(&node, &["stream", "read", "t", "--limit", "0"])?;
+    assert_eq!(read.lines().filter(|line| line.contains("xxx")).count(), 60);
+    Ok(())
+}
+
+#[test]
+fn a_restore_of_another_part_does_not_complete_a_half_restored_stream() -> io::Result<()> {
+    let (node, backup) = backup_of_deleted_stream(30)?;
     let mut cut = node.command(&["restore", "-", "--only", "streams"])?.stdin(Stdio::piped()).spawn()?;
     cut.stdin.take().map_or(Ok(()), |mut input| input.write_all(&backup[..backup.len() / 2]))?;
     assert!(!cut.wait()?.success());

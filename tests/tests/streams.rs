@@ -522,6 +522,21 @@ fn a_restore_brings_a_deleted_stream_back_and_warns_of_messages_that_are_too_old
 }
 
 #[test]
+fn a_restored_stream_gets_a_copy_from_the_same_backup_after_a_recovery() -> io::Result<()> {
+    let (old, net, scratch) = (node()?, Net::loopback(3), TempDir::new()?);
+    let file = old.scratch().join("backup").display().to_string();
+    publish(old.mqtt(), 0..1)?;
+    run(&old, &format!("backup create {file}"))?;
+    let mut cluster = Cluster::start(&net, ClusterSetup::of(3)?, scratch.path(), LIMIT)?;
+    insist(&cluster, 0, &format!("restore {file}"))?;
+    cluster.kill(1).and_then(|()| cluster.kill(2))?;
+    insist(&cluster, 0, "recover --yes")?;
+    insist(&cluster, 0, &format!("restore {file} --only streams"))?;
+    assert_eq!(get(&cluster, "/api/v1/streams/t-restored")?["messages"], 20);
+    Ok(())
+}
+
+#[test]
 fn a_group_outlasts_the_kill_of_a_node_with_a_worker_and_a_recovery() -> io::Result<()> {
     let (net, scratch) = (Net::loopback(3), TempDir::new()?);
     let mut cluster = Cluster::start(&net, ClusterSetup::of(3)?, scratch.path(), LIMIT)?;

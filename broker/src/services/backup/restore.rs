@@ -4,6 +4,7 @@
 //! next attempt with the same backup continues with the same number, and nothing is restored twice.
 
 use super::sorted::Sorted;
+use super::streams::StreamRestore;
 use super::{Backups, commit_everywhere, random_number};
 use crate::cluster::SharedSettings;
 use crate::services::bridges::Bridges;
@@ -28,7 +29,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::iter::successors;
 use std::sync::Arc;
 use std::time::Duration;
-use stream_api::{Stage, StreamView};
+use stream_api::{Piece, Stage, StreamId, StreamView};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
 
@@ -84,6 +85,9 @@ struct Progress {
     /// The epoch of each of the [`groups`] when the last attempt began. Releases before 0.4.0 don't note them.
     #[serde(default)]
     epochs: Option<BTreeMap<String, u64>>,
+    /// Streams that the last attempt has begun to fill.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    streams: BTreeSet<StreamId>,
 }
 
 impl Progress {
@@ -360,6 +364,7 @@ impl Backups {
                 deletions: None,
                 reused: BTreeSet::new(),
                 epochs: None,
+                streams: BTreeSet::new(),
             })?
         };
         // This restore takes the place of an abandoned one of its tenant, whose sessions may not expire yet.
@@ -379,16 +384,21 @@ impl Backups {
         let warnings = reused.iter().map(|tenant| warn_of_reuse(tenant, &progress.wanted.backup));
         let warning = warnings.chain(self.warn_of_rollback(&progress)).reduce(|all, next| format!("{all}; {next}"));
         let epochs = Some(groups(&self.node).map(|(name, group)| (name, group.epoch)).collect());
-        self.note_restore(Progress { run: run.clone(), deletions: Some(deletions), reused, epochs, ..progress })
-            .await?;
+        let (deletions, streams) = (Some(deletions), BTreeSet::new());
+        self.note_restore(Progress { run: run.clone(), deletions, reused, epochs, streams, ..progress }).await?;
         Ok(Restore { run, goes_on, warning })
+    }
+
+    /// Returns whether a partial restore meets a cluster in which a recovery or promotion after the backup may have
+    /// lost messages.
+    fn follows_rollback(&self, progress: &Progress) -> bool {
+        let mut rollbacks = self.node.inbox.lineages().into_iter().filter_map(|range| range.rolled_back_at());
+        !progress.is_whole() && rollbacks.any(|at| at.0 >= progress.wanted.at_millis)
     }
 
     /// Returns a warning if a partial restore skips messages that a later recovery or promotion may have lost.
     fn warn_of_rollback(&self, progress: &Progress) -> Option<String> {
-        let mut rollbacks = self.node.inbox.lineages().into_iter().filter_map(|range| range.rolled_back_at());
-        let is_older = rollbacks.any(|at| at.0 >= progress.wanted.at_millis);
-        (is_older && !progress.is_whole() && progress.selects(|part| part.split(':').next() == Some("sessions"))).then(|| {
+        (self.follows_rollback(progress) && progress.selects(|part| part.split(':').next() == Some("sessions"))).then(|| {
             "a recovery or promotion after this backup may have lost queued messages, and sessions that have survived \
              it get none from the backup. To restore the queue of such a session, let its client receive its waiting \
              messages, run `hermod client ID --end-session`, and repeat the restore"
@@ -492,13 +502,35 @@ impl Backups {
         added
     }
 
-    async fn add_records(&self, progress: Progress, source: u64, block: Bytes) -> Result<Option<Restored>, AskError> {
-        let (is_whole, backup, now) = (progress.is_whole(), progress.wanted.backup.clone(), self.node.clock.wall());
+    /// Adds pieces to their streams, and notes the streams that this attempt fills.
+    async fn add_pieces(&self, progress: &mut Progress, pieces: Vec<Piece>) -> Result<Restored, AskError> {
+        let restore = StreamRestore {
+            backup: &progress.wanted.backup,
+            is_whole: progress.is_whole(),
+            // A restore of a whole tenant stays safe to repeat.
+            repairs: self.follows_rollback(progress) && progress.wanted.only.iter().any(|it| it.starts_with("streams")),
+            begun: &progress.streams,
+        };
+        let partitions = self.assign_pieces(&pieces, &restore).await?;
+        let known = progress.streams.len();
+        progress.streams.extend(partitions.iter().flatten().map(|piece| piece.stream.id));
+        if progress.streams.len() > known {
+            self.note_restore(progress.clone()).await?;
+        }
+        self.restore_partitions(partitions).await
+    }
+
+    async fn add_records(
+        &self,
+        mut progress: Progress,
+        source: u64,
+        block: Bytes,
+    ) -> Result<Option<Restored>, AskError> {
+        let (is_whole, now) = (progress.is_whole(), self.node.clock.wall());
         let mut sorted = Sorted::read(block, source)?;
         let too_large = if self.membership.is_some() { sorted.fit_for_cluster()? } else { Vec::new() };
         let Sorted { mut sessions, mut wills, retained, settings, bridges, streams } = sorted;
-        let mut added =
-            self.restore_settings(settings).await? + self.restore_streams(streams, &backup, is_whole).await?;
+        let mut added = self.restore_settings(settings).await? + self.add_pieces(&mut progress, streams).await?;
         added.skipped_messages += too_large.len() as u64;
         added.warnings.extend(too_large);
         for some in retained.chunks(AT_ONCE) {
@@ -597,6 +629,7 @@ impl Backups {
                 return Err(rolled_back());
             }
             self.check_epochs(&progress)?;
+            self.check_begun(&progress.streams).await?;
         }
         // Another restore of this backup may have filled other streams only in part.
         let selects = |tenant: &TenantId, name: &str| progress.selects_stream(tenant, name);

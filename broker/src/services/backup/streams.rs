@@ -10,6 +10,7 @@ use futures_util::future::try_join_all;
 use inbox_store::Catalog;
 use management::AskError;
 use management::model::{RestoreEnd, Restored};
+use std::collections::BTreeSet;
 use stream_api::{Piece, Settings, Stage, Stream, StreamId, StreamView, check_name};
 use tracing::warn;
 
@@ -35,27 +36,57 @@ fn comes_from(backup: &str, stream: &Stream) -> bool {
     [false, true].into_iter().any(|is_beside| stream.id == id(backup, stream, is_beside))
 }
 
+/// Fails if one of the streams that a restore has begun to fill is gone, with the messages that it had got.
+fn refuse_lost(catalog: &Catalog, begun: &BTreeSet<StreamId>) -> Result<(), AskError> {
+    let all = catalog.streams.values().map(|view| &view.stream);
+    let existing: BTreeSet<_> = all.filter(|it| it.stage != Stage::Deleted).map(|it| it.id).collect();
+    if begun.is_subset(&existing) {
+        return Ok(());
+    }
+    Err(AskError::conflict("a stream was deleted or replaced while it was being restored; repeat the restore"))
+}
+
+/// Attempt of a restore, as far as it concerns streams.
+pub(super) struct StreamRestore<'a> {
+    pub(super) backup: &'a str,
+    pub(super) is_whole: bool,
+    /// Whether the operator asks for streams that may have lost their messages since an earlier restore of this backup.
+    pub(super) repairs: bool,
+    /// Streams that have got earlier pieces.
+    pub(super) begun: &'a BTreeSet<StreamId>,
+}
+
 impl Backups {
-    pub(super) async fn restore_streams(
+    /// Fails unless all streams that a restore has begun to fill still exist.
+    pub(super) async fn check_begun(&self, begun: &BTreeSet<StreamId>) -> Result<(), AskError> {
+        if begun.is_empty() { Ok(()) } else { refuse_lost(&self.streams.catalog().await?, begun) }
+    }
+
+    /// Returns the pieces that the cluster needs by partition, each addressed to the stream that gets it.
+    pub(super) async fn assign_pieces(
         &self,
-        pieces: Vec<Piece>,
-        backup: &str,
-        is_whole: bool,
-    ) -> Result<Restored, AskError> {
+        pieces: &[Piece],
+        restore: &StreamRestore<'_>,
+    ) -> Result<Vec<Vec<Piece>>, AskError> {
         let mut partitions: Vec<Vec<Piece>> = Vec::new();
         for of_stream in pieces.chunk_by(|a, b| a.stream.id == b.stream.id) {
-            let target = self.target(&of_stream[0].stream, backup, is_whole).await?;
+            let target = self.target(&of_stream[0].stream, restore).await?;
             // An earlier restore of this backup has completed the stream.
             if target.stage == Stage::Open {
                 continue;
             }
-            if target.name != of_stream[0].stream.name || !is_whole && self.has_live_stream(&target) {
+            if target.name != of_stream[0].stream.name || !restore.is_whole && self.has_live_stream(&target) {
                 self.streams.check_copy(&target, of_stream).await?;
             }
             let of_partitions = of_stream.chunk_by(|a, b| a.partition == b.partition);
             let moved = |piece: &Piece| Piece { stream: target.clone(), ..piece.clone() };
             partitions.extend(of_partitions.map(|pieces| pieces.iter().map(moved).collect()));
         }
+        Ok(partitions)
+    }
+
+    /// Stores the result of [`Self::assign_pieces`].
+    pub(super) async fn restore_partitions(&self, partitions: Vec<Vec<Piece>>) -> Result<Restored, AskError> {
         let pieces = || partitions.iter().flatten();
         let added = Restored {
             // Only the last piece of a partition has no messages.
@@ -79,8 +110,11 @@ impl Backups {
     }
 
     /// Returns the stream that gets the messages of one in the backup, and creates it if necessary.
-    async fn target(&self, saved: &Stream, backup: &str, is_whole: bool) -> Result<Stream, AskError> {
+    async fn target(&self, saved: &Stream, restore: &StreamRestore<'_>) -> Result<Stream, AskError> {
+        let &StreamRestore { backup, is_whole, repairs, begun } = restore;
         let catalog = self.streams.catalog_for_new(&saved.tenant).await?;
+        // A stream that is created again would begin with these pieces, and ignore the earlier ones for good.
+        refuse_lost(&catalog, begun)?;
         let saved = &Stream { revision: Stream::revision_before(catalog.generation(&saved.tenant)), ..saved.clone() };
         // A stream beside another one has no filters, so that new messages are not stored twice.
         let (name, settings) = (name_of_copy(&saved.name), Settings { filters: Vec::new(), ..saved.settings.clone() });
@@ -88,13 +122,15 @@ impl Backups {
             .map(|(stream, is_beside)| Stream { id: id(backup, &stream, is_beside), ..stream });
         let found = |stream: &Stream| existing(&catalog, &stream.tenant, &stream.name).ok();
         // A complete copy from an earlier restore does not stand for a stream that was deleted since.
-        let is_replaced = |view: &StreamView| view.stream.stage == Stage::Open && found(saved).is_none();
-        let begun = |it: &Stream| found(it).filter(|view| view.stream.id == it.id && !is_replaced(view));
-        if let Some(begun) = candidates.iter().find_map(begun) {
-            if catalog.unfinished.contains(&begun.stream) {
-                self.streams.define(&begun.stream).await?;
+        // Nor does the restored stream itself, if it may have lost messages.
+        let is_outdated = |it: &Stream| found(saved).is_none() || repairs && it.name == saved.name;
+        let is_usable = |it: &Stream| it.stage != Stage::Open || !is_outdated(it);
+        let earlier = |it: &Stream| found(it).map(|view| &view.stream).filter(|own| own.id == it.id && is_usable(own));
+        if let Some(earlier) = candidates.iter().find_map(earlier) {
+            if catalog.unfinished.contains(earlier) {
+                self.streams.define(earlier).await?;
             }
-            return Ok(begun.stream.clone());
+            return Ok(earlier.clone());
         }
         // The configuration of a new cluster creates its streams before the restore begins.
         let is_unused = |StreamView { stream, messages, .. }: &StreamView| {
