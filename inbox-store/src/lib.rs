@@ -66,7 +66,7 @@ pub use limits::TenantLimits;
 pub use range::{DueWill, ImportedSession, ImportedState};
 pub use store::{Division, InboxStore, MovePhase, RANGES, RangeParts, SessionSnapshot};
 pub use streams::transfer::pieces as stream_pieces;
-pub use streams::{Catalog, StreamError, Streams, name_of_copy as name_of_replaced};
+pub use streams::{Catalog, StreamError, StreamQuota, Streams, name_of_copy as name_of_replaced};
 
 use base_kv_api::KvError;
 use base_types::wire::WireError;

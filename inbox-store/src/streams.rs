@@ -23,6 +23,7 @@ pub(crate) mod transfer;
 pub use calls::{Catalog, StreamError, Streams};
 pub(crate) use command::StreamCommand;
 pub(crate) use read::StreamQuery;
+pub use retention::StreamQuota;
 pub(crate) use state::StreamsState;
 pub use state::name_of_copy;
 pub(crate) use tally::Tally;

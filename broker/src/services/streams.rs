@@ -347,8 +347,7 @@ impl StreamService {
         let mut catalog = if is_used { streams.catalog(None, false).await } else { Catalog::default() };
         // A quota that an operator has raised meanwhile must not remove messages.
         if !node.conditions.has(Condition::Starting) && !node.conditions.has(Condition::AccessUnknown) {
-            self.apply_quotas(&mut catalog);
-            self.seen_quotas.forget_absent(&catalog);
+            self.enforce_quotas(&mut catalog);
         }
         let catalog = Arc::new(catalog);
         node.streams.catalog.store(Arc::clone(&catalog));

@@ -27,15 +27,32 @@ fn usable(quota: u64, view: &StreamView) -> u64 {
     (quota - quota / 10).saturating_sub(view.details.queued_bytes).max(quota / 2)
 }
 
+/// Storage quota of a tenant, as it applies to its streams.
+#[derive(Clone, Copy, Debug)]
+pub struct StreamQuota {
+    /// Size of the quota, which the streams share with the queues.
+    pub bytes: u64,
+    /// Number of bytes that the streams may keep beyond their part of the quota.
+    pub excess: u64,
+}
+
+impl StreamQuota {
+    /// Returns a quota without an excess.
+    #[must_use]
+    pub fn exact(bytes: u64) -> Self {
+        Self { bytes, excess: 0 }
+    }
+}
+
 impl Catalog {
     /// Limits the streams of each tenant for which `quota` returns a storage quota. Together they leave a tenth of it
     /// free, so that the tenant can go on publishing. For queues, they give up at most half of it. Copies from a backup
     /// or an archive, which have no filters, get only what the other streams don't use.
-    pub fn apply_quotas(&mut self, quota: impl Fn(&TenantId) -> Option<u64>) {
+    pub fn apply_quotas(&mut self, quota: impl Fn(&TenantId) -> Option<StreamQuota>) {
         let mut all: Vec<_> = self.streams.values_mut().filter(|view| view.stream.stage != Stage::Deleted).collect();
         for own in all.chunk_by_mut(|a, b| a.stream.tenant == b.stream.tenant) {
             let Some(quota) = quota(&own[0].stream.tenant) else { continue };
-            let mut left = usable(quota, own[0]);
+            let mut left = usable(quota.bytes, own[0]).saturating_add(quota.excess);
             // Each stream gets room in proportion to its size limit. The fuller ones get what the others don't use.
             let weight = |view: &StreamView| u128::from(view.stream.settings.max_bytes.max(1));
             let is_copy = |view: &StreamView| view.stream.settings.filters.is_empty();
@@ -54,22 +71,41 @@ impl Catalog {
     /// Returns how many more bytes the streams of a tenant can store before its storage quota removes messages.
     #[must_use]
     pub fn room_left(&self, tenant: &TenantId, quota: u64) -> u64 {
+        let (usable, used) = self.usable_and_used(tenant, quota);
+        usable.saturating_sub(used)
+    }
+
+    /// Returns how many bytes the streams of a tenant have beyond their part of its storage quota.
+    #[must_use]
+    pub fn excess(&self, tenant: &TenantId, quota: u64) -> u64 {
+        let (usable, used) = self.usable_and_used(tenant, quota);
+        used.saturating_sub(usable)
+    }
+
+    fn usable_and_used(&self, tenant: &TenantId, quota: u64) -> (u64, u64) {
         let own = || self.streams.values().filter(|view| view.stream.tenant == *tenant);
         let used: u64 = own().filter(|view| view.stream.stage != Stage::Deleted).map(|view| view.bytes).sum();
-        own().next().map_or(quota - quota / 10, |view| usable(quota, view)).saturating_sub(used)
+        (own().next().map_or(quota - quota / 10, |view| usable(quota, view)), used)
+    }
+
+    /// Returns the view of a stream, unless it shows another stream with that name, or a part of a restore.
+    fn view_of(&self, stream: &Stream) -> Option<&StreamView> {
+        let view = self.streams.get(&(stream.tenant.clone(), stream.name.clone()));
+        view.filter(|view| view.stream.id == stream.id && view.stream.stage == Stage::Open)
     }
 
     /// Returns the size above which a stream loses messages. `stream` may be newer than the catalog.
     fn max_bytes(&self, stream: &Stream) -> u64 {
-        let view = self.streams.get(&(stream.tenant.clone(), stream.name.clone()));
-        view.and_then(|view| view.details.quota_bytes).unwrap_or(u64::MAX).min(stream.settings.max_bytes)
+        self.view_of(stream)
+            .and_then(|view| view.details.quota_bytes)
+            .unwrap_or(u64::MAX)
+            .min(stream.settings.max_bytes)
     }
 
     /// Returns whether a stream may keep a last message that is too large. Beyond the quota, that message would stay
     /// the last one, because all later ones are refused.
     fn keeps_last(&self, stream: &Stream) -> bool {
-        let view = self.streams.get(&(stream.tenant.clone(), stream.name.clone()));
-        view.is_none_or(|view| view.details.quota_bytes.is_none_or(|share| view.bytes <= share))
+        self.view_of(stream).is_none_or(|view| view.details.quota_bytes.is_none_or(|share| view.bytes <= share))
     }
 }
 

@@ -376,7 +376,7 @@ async fn streams_leave_a_tenth_of_the_quota_and_yield_at_most_half_of_it_to_queu
             view.details.queued_bytes = queued_bytes;
             catalog.streams.insert((TenantId::default(), name.to_owned()), view);
         }
-        catalog.apply_quotas(|_| Some(100_000));
+        catalog.apply_quotas(|_| Some(crate::StreamQuota::exact(100_000)));
         assert_eq!(Vec::from_iter(catalog.streams.values().map(StreamView::max_bytes)), expected);
     }
 }
@@ -400,7 +400,7 @@ async fn the_last_message_stays_only_if_it_fits_the_quota() {
     write(&node.store, 1, &vec![0; 70_000]).await;
     for (quota, kept) in [(100_000, 1), (50_000, 0)] {
         let mut catalog = node.store.streams().catalog(None, true).await;
-        catalog.apply_quotas(|_| Some(quota));
+        catalog.apply_quotas(|_| Some(crate::StreamQuota::exact(quota)));
         node.store.streams().trim(&catalog).await.unwrap();
         assert_eq!(view(&node).await.messages, kept);
     }

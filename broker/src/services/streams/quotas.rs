@@ -5,82 +5,102 @@ use super::StreamService;
 use crate::services::errors::{not_changed, refused};
 use base_types::{TenantId, TopicFilter};
 use hermod_data_path::tenants::quotas::Quota;
-use inbox_store::Catalog;
+use inbox_store::{Catalog, StreamQuota};
 use management::AskError;
 use management::words::size;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
-use stream_api::{Cursor, Page, Piece, Read, Stage, Start, Stream, StreamView, stored_size};
+use stream_api::{Cursor, Page, Piece, Read, Stage, Start, Stream, StreamId, StreamView, stored_size};
 use tracing::warn;
 
-/// The last storage quota of each tenant that this process has compared with its streams.
+/// The excess of each tenant's streams over their part of its storage quota.
+///
+/// Streams have an excess if a node starts with a lower quota, or a restore brings more messages. Retention then keeps
+/// them at their size. The excess ends as the streams or the queues shrink.
 #[derive(Default)]
 pub(super) struct SeenQuotas(Mutex<BTreeMap<TenantId, Seen>>);
 
-#[derive(Clone, Copy, PartialEq, Eq)]
+/// Retention cuts a little below its limit. Streams have shrunk only if they have lost more than this part.
+const SHRUNK_PART: u64 = 8;
+
+#[derive(Clone, Default)]
 struct Seen {
     quota: u64,
-    /// Sum of the size limits of the tenant's streams.
-    allowed: u64,
-    /// Whether the streams have fitted the quota once, so that retention keeps them within it. They don't if a node
-    /// starts with a lower quota, or a restore brings more messages.
-    fits: bool,
+    excess: u64,
+    /// Size of the streams when they last gained an excess.
+    bytes: u64,
+    /// Streams whose messages `excess` takes into account.
+    streams: BTreeSet<StreamId>,
+    /// Whether the excess fills the quota.
+    is_full: bool,
 }
 
-impl SeenQuotas {
-    /// Forgets the tenants that have no streams in a catalog of all tenants.
-    pub(super) fn forget_absent(&self, catalog: &Catalog) {
-        let tenants: BTreeSet<_> = catalog.streams.keys().map(|(tenant, _)| tenant).collect();
-        self.0.lock().retain(|tenant, _| tenants.contains(tenant) || !catalog.silent.is_empty());
-    }
-
-    /// Returns whether retention may remove messages of a tenant to keep its streams within `quota`.
-    fn is_enforced(&self, catalog: &Catalog, tenant: &TenantId, quota: u64) -> bool {
+impl Seen {
+    /// Takes a catalog into account, and returns the quota for retention. That is `None` while a size is unknown.
+    fn update(&mut self, catalog: &Catalog, tenant: &TenantId, quota: u64) -> Option<StreamQuota> {
         let own =
             || catalog.streams.values().filter(|it| it.stream.tenant == *tenant && it.stream.stage != Stage::Deleted);
-        let (allowed, used) = own().fold((0_u64, 0_u64), |(allowed, used), view| {
-            (allowed.saturating_add(view.stream.settings.max_bytes), used + view.bytes)
-        });
-        let is_restoring = own().any(|view| view.stream.stage == Stage::Restoring);
-        let mut seen = self.0.lock();
-        let before = seen.get(tenant).copied();
-        if before.is_some_and(|it| it.fits && it.quota <= quota && (allowed <= it.allowed || is_restoring)) {
-            return true;
+        let new = || own().filter(|view| !self.streams.contains(&view.stream.id));
+        let lowered_by = self.quota.saturating_sub(quota);
+        // A range that lags may still be importing the messages of a stream that is open in the others.
+        if !catalog.silent.is_empty() || catalog.unfinished.iter().any(|stream| stream.tenant == *tenant) {
+            let excess = self.excess.saturating_add(lowered_by);
+            return new().next().is_none().then_some(StreamQuota { bytes: quota, excess });
         }
-        // Retention keeps the streams a tenth of the quota below this.
+        let (open, restoring): (Vec<_>, Vec<_>) = new().partition(|view| view.stream.stage == Stage::Open);
+        let sum = |views: &[&StreamView]| views.iter().map(|view| view.bytes).sum::<u64>();
+        let (used, found) = (own().map(|view| view.bytes).sum::<u64>(), catalog.excess(tenant, quota));
+        let gained = found.min(self.excess.saturating_add(lowered_by).saturating_add(sum(&open)));
+        if gained > self.excess {
+            (self.excess, self.bytes) = (gained, used);
+        }
+        let size = self.bytes.min(used + used / SHRUNK_PART);
+        self.excess = if found == 0 { 0 } else { self.excess.min(size.saturating_sub(used - found)) };
         let queued = own().next().map_or(0, |view| view.details.queued_bytes);
-        let least = quota / 2 + quota / 10;
-        let room = quota.saturating_sub(queued).max(least);
-        let now = Seen { quota, allowed, fits: allowed <= room || used <= room };
-        // The rest of the messages may be in a range that does not answer, or still in the backup.
-        if now.fits && allowed > least && (is_restoring || !catalog.silent.is_empty()) {
-            return false;
-        }
-        if !now.fits && before != Some(now) {
-            warn!(
-                "the streams of the tenant {:?} have {}, more than its quota TotalPersistentSessionSpaceBytes of {} leaves, so \
-                 its new messages are refused; raise the quota, or run `hermod stream change --max-size`",
-                tenant.as_str(),
-                size(used),
-                size(quota)
-            );
-        }
-        seen.insert(tenant.clone(), now);
-        now.fits
+        self.is_full = found > 0 && self.excess >= found && used.saturating_add(queued) >= quota;
+        let counted = own().map(|view| view.stream.id).filter(|id| restoring.iter().all(|it| it.stream.id != *id));
+        (self.quota, self.streams) = (quota, counted.collect());
+        let excess = self.excess.max(found.min(self.excess.saturating_add(sum(&restoring))));
+        Some(StreamQuota { bytes: quota, excess })
     }
 }
 
 impl StreamService {
     /// Limits the streams in a catalog to what the storage quotas of their tenants leave.
     pub(crate) fn apply_quotas(&self, catalog: &mut Catalog) {
-        let enforced = |(tenant, _): &(TenantId, String)| {
-            let quota = Quota::SessionBytes.limit(&self.node.tenants.settings(tenant))?;
-            self.seen_quotas.is_enforced(catalog, tenant, quota).then(|| (tenant.clone(), quota))
-        };
-        let mut tenants: Vec<_> = catalog.streams.keys().collect();
-        tenants.dedup_by_key(|(tenant, _)| tenant.clone());
-        let quotas: BTreeMap<_, _> = tenants.into_iter().filter_map(enforced).collect();
+        self.apply_quotas_after(catalog, &self.seen_quotas.0.lock());
+    }
+
+    /// Like [`Self::apply_quotas`], for the catalog of all tenants that retention uses next. Records the excesses.
+    pub(super) fn enforce_quotas(&self, catalog: &mut Catalog) {
+        let mut seen = self.seen_quotas.0.lock();
+        let now = self.apply_quotas_after(catalog, &seen);
+        for (tenant, now) in now.iter().filter(|(id, now)| now.is_full && seen.get(*id).is_none_or(|it| !it.is_full)) {
+            warn!(
+                "the streams of the tenant {:?} have {}, more than its quota TotalPersistentSessionSpaceBytes of {} leaves, so \
+                 its new messages are refused; raise the quota, or run `hermod stream change --max-size`",
+                tenant.as_str(),
+                size(now.bytes),
+                size(now.quota)
+            );
+        }
+        if catalog.silent.is_empty() {
+            seen.clear();
+        }
+        seen.extend(now);
+    }
+
+    /// Applies the quotas with the excesses that were seen `before`, and returns the present ones.
+    fn apply_quotas_after(&self, catalog: &mut Catalog, before: &BTreeMap<TenantId, Seen>) -> BTreeMap<TenantId, Seen> {
+        let (mut now, mut quotas) = (BTreeMap::new(), BTreeMap::new());
+        for tenant in catalog.streams.keys().map(|(tenant, _)| tenant).collect::<BTreeSet<_>>() {
+            let Some(quota) = Quota::SessionBytes.limit(&self.node.tenants.settings(tenant)) else { continue };
+            let mut seen = before.get(tenant).cloned().unwrap_or_default();
+            quotas.extend(seen.update(catalog, tenant, quota).map(|quota| (tenant.clone(), quota)));
+            now.insert(tenant.clone(), seen);
+        }
         catalog.apply_quotas(|tenant| quotas.get(tenant).copied());
+        now
     }
 
     /// Refuses new storage quotas if they would make retention remove messages at once. `quota` returns `None` for a
@@ -88,7 +108,7 @@ impl StreamService {
     pub(crate) fn check_quotas(&self, quota: impl Fn(&TenantId) -> Option<u64>) -> Result<(), AskError> {
         let mut catalog = Catalog::clone(&self.node.streams.catalog.load());
         let before: Vec<_> = catalog.streams.values().map(StreamView::max_bytes).collect();
-        catalog.apply_quotas(quota);
+        catalog.apply_quotas(|tenant| quota(tenant).map(StreamQuota::exact));
         match catalog.streams.values().zip(before).find(|(view, before)| view.max_bytes() < view.bytes.min(*before)) {
             Some((view, _)) => Err(AskError::conflict(format!(
                 "the new storage quota would remove messages from the stream {:?} of the tenant {:?}, because it \
@@ -145,19 +165,55 @@ impl StreamService {
 mod tests {
     use super::super::successor;
     use super::*;
-    use stream_api::{Settings, StreamId};
+    use stream_api::Settings;
 
-    #[test]
-    fn a_quota_that_is_too_small_for_the_streams_and_queues_together_is_not_enforced_at_the_start() {
+    /// Returns the size limit that retention applies under a quota, if the only stream has this id, stage and size.
+    fn limit(seen: &mut Seen, (id, stage, bytes): (u64, Stage, u64), queued: u64, quota: u64) -> u64 {
         let (tenant, mut catalog) = (TenantId::default(), Catalog::default());
         let settings = Settings { max_bytes: 2000, ..Settings::default() };
-        let (stream, (groups, details)) =
-            (successor(&catalog, (&tenant, "t"), StreamId::new(1), settings), Default::default());
-        let mut view = StreamView { stream, partitions: 0, messages: 0, bytes: 0, oldest: None, groups, details };
-        for (bytes, queued, is_enforced) in [(900, 0, true), (500, 600, true), (900, 400, false)] {
-            (view.bytes, view.details.queued_bytes) = (bytes, queued);
-            catalog.streams.insert((tenant.clone(), "t".to_owned()), view.clone());
-            assert_eq!(SeenQuotas::default().is_enforced(&catalog, &tenant, 1000), is_enforced, "{bytes}, {queued}");
+        let stream = Stream { stage, ..successor(&catalog, (&tenant, "t"), StreamId::new(id << 8), settings) };
+        let (groups, details) = Default::default();
+        let mut view = StreamView { stream, partitions: 0, messages: 0, bytes, oldest: None, groups, details };
+        view.details.queued_bytes = queued;
+        catalog.streams.insert((tenant.clone(), "t".to_owned()), view);
+        let enforced = seen.update(&catalog, &tenant, quota);
+        catalog.apply_quotas(|_| enforced);
+        catalog.streams.values().map(StreamView::max_bytes).sum()
+    }
+
+    #[test]
+    fn retention_removes_nothing_because_of_the_quota_with_which_a_node_starts() {
+        for (bytes, queued) in [(900, 0), (990, 0), (550, 600), (900, 400), (1500, 0)] {
+            assert_eq!(limit(&mut Seen::default(), (1, Stage::Open, bytes), queued, 1000), bytes, "{queued}");
+        }
+    }
+
+    #[test]
+    fn an_excess_does_not_grow_and_ends_as_the_queues_or_streams_shrink() {
+        let mut seen = Seen::default();
+        let steps =
+            [(850, 400, 850), (850, 100, 850), (870, 100, 850), (820, 100, 850), (600, 400, 550), (820, 0, 900)];
+        for (bytes, queued, expected) in steps.into_iter().chain([(950, 0, 900), (900, 200, 700)]) {
+            assert_eq!(limit(&mut seen, (1, Stage::Open, bytes), queued, 1000), expected, "{bytes}, {queued}");
+        }
+    }
+
+    #[test]
+    fn the_cuts_of_retention_do_not_wear_an_excess_away() {
+        let mut seen = Seen::default();
+        for bytes in [990, 991, 955, 992, 950] {
+            assert_eq!(limit(&mut seen, (1, Stage::Open, bytes), 0, 1000), 990, "{bytes}");
+        }
+    }
+
+    #[test]
+    fn neither_a_restore_nor_a_lower_quota_makes_retention_remove_messages() {
+        let mut seen = Seen::default();
+        assert_eq!(limit(&mut seen, (1, Stage::Open, 0), 0, 1000), 900);
+        for (stage, bytes, quota) in
+            [(Stage::Restoring, 950, 1000), (Stage::Open, 1200, 1000), (Stage::Open, 1200, 500)]
+        {
+            assert_eq!(limit(&mut seen, (2, stage, bytes), 0, quota), bytes, "{stage:?}, {quota}");
         }
     }
 
@@ -173,7 +229,7 @@ mod tests {
             catalog.streams.insert((tenant.clone(), name.to_owned()), view);
             assert_eq!(catalog.room_left(&tenant, 1000), room);
         }
-        catalog.apply_quotas(|_| Some(1000));
+        catalog.apply_quotas(|_| Some(StreamQuota::exact(1000)));
         assert_eq!(catalog.streams.values().map(StreamView::max_bytes).collect::<Vec<_>>(), [800, 200]);
     }
 }
