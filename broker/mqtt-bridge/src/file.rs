@@ -93,6 +93,13 @@ impl Definition {
         self.topics.passed_from(true).into_iter().map(|topic| topic.filter).collect()
     }
 
+    /// Returns whether the bridge passes on a local topic. `#` with the prefix `site/` subscribes to `site`, but has no
+    /// remote name for it.
+    #[must_use]
+    pub fn forwards(&self, topic: &TopicName) -> bool {
+        self.topics.passed_from(true).iter().any(|passed| passed.target(topic).is_some())
+    }
+
     /// Returns the filters of the remote topics that the bridge passes on.
     #[must_use]
     pub fn remote_filters(&self) -> Vec<TopicFilter> {

@@ -245,7 +245,7 @@ impl Bridges {
         let filters = orphans::filters(&self.node, &new.session).await;
         let filters = filters.map_err(|error| AskError::Failed(error.to_string()))?;
         let (waiting, bytes) = self.queued(&new.session).or(reported).unzip();
-        check_topics(filters, new, waiting)?;
+        check_topics(&filters, new, waiting)?;
         if self.node.inbox.incarnation(&new.session).is_some() { check_fit(new, bytes) } else { Ok(()) }
     }
 
@@ -452,22 +452,29 @@ fn check_change(old: &Definition, new: &Definition, waiting: Option<u64>) -> Res
     if old.session != new.session {
         return Err(AskError::conflict("the tenant of a bridge never changes; remove the bridge first"));
     }
-    check_topics(old.local_filters(), new, waiting)
+    check_topics(&old.local_filters(), new, waiting)?;
+    let parent = |filter: TopicFilter| TopicName::new(filter.as_str().trim_end_matches("/#").to_owned()).ok();
+    let dropped = old.local_filters().into_iter().filter_map(parent).find(|it| old.forwards(it) && !new.forwards(it));
+    dropped.map_or(Ok(()), |topic| check_removal(topic.as_str(), waiting))
 }
 
 /// Refuses a bridge that lacks one of the `old` filters, for which messages may be `waiting`.
-fn check_topics(old: Vec<TopicFilter>, new: &Definition, waiting: Option<u64>) -> Result<(), AskError> {
+fn check_topics(old: &[TopicFilter], new: &Definition, waiting: Option<u64>) -> Result<(), AskError> {
     let kept = new.local_filters();
-    let is_removed = |old: &TopicFilter| !kept.iter().any(|new| filter_covers(new.as_str(), old.as_str()));
-    let Some(removed) = old.into_iter().find(is_removed) else { return Ok(()) };
+    let removed = old.iter().find(|old| !kept.iter().any(|new| filter_covers(new.as_str(), old.as_str())));
+    removed.map_or(Ok(()), |filter| check_removal(filter.as_str(), waiting))
+}
+
+/// Refuses to remove a topic from a bridge unless it is known that no messages are `waiting`.
+fn check_removal(removed: &str, waiting: Option<u64>) -> Result<(), AskError> {
     let has = match waiting {
         Some(0) => return Ok(()),
         Some(waiting) => format!("has {}", count(waiting, "waiting message")),
         None => "runs on no node that answers. It may have waiting messages".to_owned(),
     };
     Err(AskError::conflict(format!(
-        "the bridge {has}, and those for {} would be lost; keep this topic until they have passed, or remove the bridge",
-        removed.as_str()
+        "the bridge {has}, and those for {removed} would be lost; keep this topic until they have passed, or remove \
+         the bridge"
     )))
 }
 
@@ -491,6 +498,21 @@ fn check_fit(new: &Definition, bytes: Option<u64>) -> Result<(), AskError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_prefix_that_leaves_out_the_parent_topic_counts_as_a_removal() {
+        let read = |topic| {
+            Definition::read("centre", &serde_json::json!({"remote": {"url": "mqtt://centre"}, "topics": [topic]}))
+                .unwrap()
+        };
+        let whole = read(serde_json::json!({"topic": "c/#"}));
+        let below = read(serde_json::json!({"topic": "#", "localPrefix": "c/", "remotePrefix": "c/"}));
+        let is_allowed = |old, new| check_change(old, new, Some(1)).is_ok();
+        assert_eq!(
+            [is_allowed(&whole, &below), is_allowed(&below, &whole), is_allowed(&below, &below)],
+            [false, true, true]
+        );
+    }
 
     #[test]
     fn a_topic_can_be_removed_only_if_it_is_known_that_no_message_waits() {
