@@ -208,6 +208,8 @@ pub(super) fn for_bridge(settings: &Settings) -> Arc<Settings> {
         max_topic_filters_per_sub: u16::MAX,
         max_topic_filters_per_inbox: u32::MAX,
         retain_message_match_limit: 0,
+        // A bridge needs its whole window to find a message that the remote broker accepts.
+        sending_maximum: settings.sending_maximum.max(Settings::default().sending_maximum),
         ..settings.clone()
     })
 }
