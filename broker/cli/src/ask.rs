@@ -20,3 +20,8 @@ pub(crate) fn confirmed(question: &str, flag: &'static str) -> Result<bool, CliE
         .map_err(CliError::io("cannot read the confirmation from standard input"))?;
     Ok(matches!(answer.trim(), "y" | "Y" | "yes"))
 }
+
+/// Returns whether to go on. Asks only on a terminal, so that scripts need no `--yes`.
+pub(crate) fn is_agreed(question: &str, yes: bool) -> Result<bool, CliError> {
+    Ok(yes || !io::stdin().is_terminal() || confirmed(question, "--yes")?)
+}

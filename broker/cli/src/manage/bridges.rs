@@ -1,12 +1,13 @@
 //! `hermod bridges`: lists, adds and removes the bridges that run in the cluster.
 
 use super::table::Table;
-use super::{Access, escape, output};
+use super::{Access, escape, output, read};
 use crate::CliError;
+use crate::ask::is_agreed;
 use crate::node::CommitArgs;
 use clap::{Args, Subcommand};
 use management::model::Bridge;
-use management::words::size;
+use management::words::{count, size};
 use std::path::PathBuf;
 
 /// List, add or remove the cluster's bridges to other brokers
@@ -40,6 +41,9 @@ enum Action {
     Remove {
         /// Name of the bridge
         name: String,
+        /// Skip the confirmation prompt
+        #[arg(long)]
+        yes: bool,
     },
 }
 
@@ -60,7 +64,16 @@ impl BridgesArgs {
                 api.put(PATH, &serde_json::json!({ "name": name, "keys": keys }))?;
                 output::line(format_args!("the bridge {name} is set; `hermod bridges` shows whether it is connected"))
             }
-            Some(Action::Remove { name }) => {
+            Some(Action::Remove { name, yes }) => {
+                // The removal must work even if the bridges can't be listed.
+                let bridges = api.get(PATH).and_then(read::<Vec<Bridge>>).unwrap_or_default();
+                let waiting = bridges.iter().find(|bridge| bridge.name == *name).map(Bridge::waiting);
+                if let Some(waiting) = waiting.filter(|waiting| *waiting != Some(0)) {
+                    let queue = waiting.map_or_else(|| "its queue".to_owned(), |it| count(it, "waiting message"));
+                    if !is_agreed(&format!("Remove the bridge {name} and discard {queue}?"), *yes)? {
+                        return output::line(format_args!("nothing was removed"));
+                    }
+                }
                 api.delete(&format!("{PATH}/{}", escape(name)))?;
                 output::line(format_args!("removed the bridge {name}"))
             }

@@ -3,7 +3,7 @@
 use super::table::{Table, shown};
 use super::{InTenant, escape, name_last_backup, output, path, read, warn_of};
 use crate::CliError;
-use crate::ask::confirmed;
+use crate::ask::{confirmed, is_agreed};
 use crate::node::Node;
 use clap::{Args, Subcommand};
 use management::model::{
@@ -11,7 +11,6 @@ use management::model::{
 };
 use management::words::{count, duration, grouped, instant, size};
 use serde_json::{Value, json};
-use std::io::{self, IsTerminal};
 
 /// Manage streams, which store messages for consumer groups
 #[derive(Args, Debug)]
@@ -278,11 +277,6 @@ fn unread(
         }
         Err(error) => Err(error),
     }
-}
-
-/// Returns whether to go on. Asks only on a terminal, so that scripts need no `--yes`.
-fn is_agreed(question: &str, yes: bool) -> Result<bool, CliError> {
-    Ok(yes || !io::stdin().is_terminal() || confirmed(question, "--yes")?)
 }
 
 impl StreamArgs {
