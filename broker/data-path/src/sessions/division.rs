@@ -18,6 +18,8 @@ use std::time::Duration;
 use tokio::time::sleep;
 use tracing::info;
 
+/// Name of the route store.
+const ROUTES: &str = "dist";
 /// Time after which this node looks again where the replicas are, even if gossip reports no change.
 const LOOK_AGAIN: Duration = Duration::from_secs(1);
 
@@ -75,7 +77,7 @@ pub(super) async fn follow(landscape: impl Fn() -> Landscape, cluster: &Cluster,
 
 /// Returns the ranges that show to which cluster this node belongs. Every member has a replica of the route store.
 fn own_ranges(host: &Host) -> Vec<RangeId> {
-    let replicas = [SESSIONS, "dist"].into_iter().flat_map(|store| host.replicas(store));
+    let replicas = [SESSIONS, ROUTES].into_iter().flat_map(|store| host.replicas(store));
     replicas.filter(|replica| !replica.voters.is_empty()).map(|replica| replica.range).collect()
 }
 
