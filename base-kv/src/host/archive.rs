@@ -214,6 +214,9 @@ impl Inner {
         self.end(slots, counter, State::Archived).await?;
         if let Some(replica) = replica {
             self.complete(&replica).await;
+        } else if let Some(record) = slots.records.iter().find(|record| record.counter == counter) {
+            // The cause for which the replica could not start may have passed, as a full disk does.
+            self.complete_from_disk(record).await?;
         }
         Ok(())
     }
@@ -247,15 +250,25 @@ impl Inner {
 
     /// Completes the archives that a crash has interrupted. Call it before any replica uses their coprocessors.
     pub(super) async fn complete_interrupted(&self, records: &[Record]) -> Result<(), KvError> {
-        for &Record { ref store, range, counter, .. } in records.iter().filter(|it| it.state == State::Archived) {
-            let Some(client) = self.registered(store, range.id).filter(|it| it.replica().is_none()) else { continue };
-            if let Some(coproc) = client.coproc()
-                && self.shared.log.get(&slot_key(Slot(counter), COMPLETING))?.is_some()
-            {
-                match Stopped::open(&self.shared, client.spec.store, Slot(counter), coproc).await {
-                    Ok(stopped) => self.complete_stopped(stopped, range, counter).await,
-                    Err(error) => self.note_incomplete(range, ReplicaId { store: self.shared.store, counter }, &error),
-                }
+        for record in records.iter().filter(|it| it.state == State::Archived) {
+            self.complete_from_disk(record).await?;
+        }
+        Ok(())
+    }
+
+    /// Completes the archive of a replica that is not loaded, unless another replica uses its coprocessor.
+    async fn complete_from_disk(&self, &Record { ref store, range, counter, .. }: &Record) -> Result<(), KvError> {
+        if let Some(client) = self.registered(store, range.id).filter(|it| it.replica().is_none())
+            && let Some(coproc) = client.coproc()
+            && self.shared.log.get(&slot_key(Slot(counter), COMPLETING))?.is_some()
+        {
+            match Stopped::open(&self.shared, client.spec.store, Slot(counter), Arc::clone(&coproc)).await {
+                Ok(stopped) => self.complete_stopped(stopped, range, counter).await,
+                Err(error) => self.note_incomplete(range, ReplicaId { store: self.shared.store, counter }, &error),
+            }
+            // The node may never get another replica of one of several ranges.
+            if range.id != 0 {
+                coproc.lock().on_removed();
             }
         }
         Ok(())
@@ -353,6 +366,19 @@ mod tests {
     use crate::host_test::{Disk, command};
     use base_kv_api::RangeClient;
 
+    async fn archived_values(host: &Host, replica: ReplicaId) -> Vec<Vec<u8>> {
+        let found = Arc::new(Mutex::new(Vec::new()));
+        let filled = Arc::clone(&found);
+        let read = host.inner.read_archived(replica, move |keys| {
+            keys.scan(b""..&[0xff; 12], &mut |_, value| {
+                filled.lock().push(value.to_vec());
+                Visit::More
+            })
+        });
+        read.await.unwrap();
+        found.lock().clone()
+    }
+
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn an_archive_has_the_writes_for_which_the_disk_had_no_space_when_the_replica_stopped() {
         let disk = Disk::new();
@@ -394,7 +420,23 @@ mod tests {
         drop((host, range));
 
         let host = disk.start().await;
-        host.inner.read_archived(replica, |_| Ok(())).await.unwrap();
+        assert_eq!(archived_values(&host, replica).await, [command(7)]);
+        host.shutdown().await.unwrap();
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn the_archive_of_a_replica_that_does_not_run_has_the_writes_that_only_its_log_had() {
+        let disk = Disk::new();
+        let (host, range) = disk.open().await;
+        range.ready().await;
+        disk.data.fill_up(true);
+        range.mutate(command(7)).await.unwrap();
+        let replica = host.inner.replicas.write().remove(&1).unwrap();
+        host.inner.registered(replica.store, 0).unwrap().put(None);
+        replica.stop("a test").await;
+        disk.data.fill_up(false);
+        host.inner.archive(&mut *host.inner.slots.lock().await, 1, None, Fork::Unknown).await.unwrap();
+        assert_eq!(archived_values(&host, replica.id).await, [command(7)]);
         host.shutdown().await.unwrap();
     }
 
@@ -411,16 +453,7 @@ mod tests {
         drop((host, range));
 
         let host = disk.start().await;
-        let found = Arc::new(Mutex::new(Vec::new()));
-        let filled = Arc::clone(&found);
-        let read = host.inner.read_archived(replica, move |keys| {
-            keys.scan(b""..&[0xff; 12], &mut |_, value| {
-                filled.lock().push(value.to_vec());
-                Visit::More
-            })
-        });
-        read.await.unwrap();
-        assert_eq!(*found.lock(), [command(7)]);
+        assert_eq!(archived_values(&host, replica).await, [command(7)]);
         host.shutdown().await.unwrap();
     }
 

@@ -161,7 +161,7 @@ impl Inner {
         let ended = Record { state, ..record.clone() };
         let mut changes = vec![Change::Put(slot_key(Slot(counter), RECORD), ended.encode())];
         // Only the Raft log has the latest changes on disk, until `complete` ends.
-        if state == State::Archived && self.replicas.read().contains_key(&counter) {
+        if state == State::Archived {
             changes.push(super::archive::completing(counter));
         }
         self.shared.writer.write(changes).await?;
