@@ -28,11 +28,13 @@ use base_types::{ClientId, TenantId};
 use parking_lot::Mutex;
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
+use std::future::poll_fn;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::task::Poll;
 use std::time::Instant;
 use tracing::warn;
 
@@ -403,7 +405,7 @@ impl Access {
         {
             return Decision::Refuse(refusal);
         }
-        let decision = self.ask(info, first).await;
+        let decision = self.ask(info, first, guess.as_ref()).await;
         // Concurrent logins may have reached the limit meanwhile. Right and wrong passwords must then look the same.
         if let Some(guess) = &guess
             && !matches!(&decision, Decision::Accept(_, accepted) if self.was_signed(accepted))
@@ -412,10 +414,11 @@ impl Access {
             return Decision::Refuse(Refusal::TooManyFailures);
         }
         match (&guess, &decision) {
-            (Some(guess), Decision::Refuse(Refusal::BadCredentials)) => self.was_wrong(guess),
+            (Some(guess), Decision::Refuse(Refusal::BadCredentials)) => self.count(guess, guess.context),
             // A login as another user does not prove the name in CONNECT, and neither does a token. The client could
             // get more guesses for any user with each new client id.
             (Some(guess), Decision::Accept(grant, accepted)) if !self.was_signed(accepted) => {
+                self.limiter.succeeded(&guess.counted_as, guess.peer, &guess.password);
                 let only_with = (!grant.is_for(guess.name)).then_some(guess.credentials);
                 self.known_devices.add(guess.name, &info.client_id, only_with);
             }
@@ -454,13 +457,13 @@ impl Access {
 
     /// Asks the providers in their order, from the index `first` on. If that is not 0, an earlier provider has
     /// determined the username, see [`Answer::Named`].
-    async fn ask(&self, info: &ConnectInfo, first: usize) -> Decision {
+    async fn ask(&self, info: &ConnectInfo, first: usize, guess: Option<&Guess<'_>>) -> Decision {
         let (mut why, mut of_other_key, mut unknown_token) = (None, None, None);
-        for (index, (_, provider)) in self.providers.iter().enumerate().skip(first) {
+        for (index, (name, provider)) in self.providers.iter().enumerate().skip(first) {
             if of_other_key.is_some() && !provider.checks_signatures() {
                 break;
             }
-            match provider.login(info).await {
+            match self.ask_provider(&**provider, info, guess.filter(|_| has_accounts(name))).await {
                 // A client with a JWT wants to log in, even without a username.
                 Answer::NotMine(Some(reason)) if provider.checks_signatures() => {
                     unknown_token = unknown_token.or(Some(reason))
@@ -500,6 +503,22 @@ impl Access {
             }
         };
         Decision::Refuse(refusal)
+    }
+
+    /// Asks a provider, and counts a `guess` until it is found right, unless the provider answers at once. A remembered
+    /// password is accepted at once, so a client needn't wait for the check to know that its guess was wrong.
+    async fn ask_provider(&self, provider: &dyn Provider, info: &ConnectInfo, mut guess: Option<&Guess<'_>>) -> Answer {
+        let mut login = provider.login(info);
+        poll_fn(|cx| {
+            let answer = login.as_mut().poll(cx);
+            if let Some(guess) = guess.take()
+                && matches!(answer, Poll::Pending | Poll::Ready(Answer::Refuse(Refusal::Busy)))
+            {
+                self.count_unproven(guess);
+            }
+            answer
+        })
+        .await
     }
 
     /// Refuses a client after the same time, whichever provider from the index `first` on has its user, if any.
@@ -600,8 +619,13 @@ impl Access {
         }
     }
 
-    fn was_wrong(&self, Guess { name, counted_as, peer, password, context, .. }: &Guess<'_>) {
-        if self.limiter.failed(counted_as, *peer, password, *context, Instant::now()) {
+    /// Counts a guess without recording it as wrong, so that the providers are asked again if it is repeated.
+    fn count_unproven(&self, guess: &Guess<'_>) {
+        self.count(guess, !guess.context);
+    }
+
+    fn count(&self, Guess { name, counted_as, peer, password, .. }: &Guess<'_>, context: u64) {
+        if self.limiter.failed(counted_as, *peer, password, context, Instant::now()) {
             let LoginLimit { failures, penalty, .. } = self.limiter.limit();
             let seconds = penalty.as_secs();
             warn!(

@@ -279,6 +279,32 @@ async fn guesses_are_limited_although_the_right_password_is_remembered() {
     assert_eq!(decision, Err(Refusal::TooManyFailures));
 }
 
+/// Begins a login, and leaves without waiting.
+fn abandon(access: &Access, info: &ConnectInfo) {
+    drop(std::pin::pin!(access.login(info)).poll(&mut std::task::Context::from_waker(std::task::Waker::noop())));
+}
+
+#[tokio::test]
+async fn guesses_count_although_their_clients_do_not_wait_for_the_check() {
+    let access = Files::new(&[("ann", "secret")], None).open();
+    assert_eq!(login(&access, &connect(Some("ann"), "secret", HERE)).await, accepted(Some("ann")));
+    for guess in GUESSES {
+        abandon(&access, &connect(Some("ann"), guess, THERE));
+    }
+    assert_eq!(login(&access, &connect(Some("ann"), "secret", THERE)).await, Err(Refusal::TooManyFailures));
+}
+
+#[tokio::test]
+async fn the_right_password_counts_only_until_it_is_checked() {
+    let access = Files::new(&[("ann", "secret")], None).open();
+    abandon(&access, &connect(Some("ann"), "secret", THERE));
+    assert_eq!(login(&access, &connect(Some("ann"), "secret", THERE)).await, accepted(Some("ann")));
+    for guess in &GUESSES[1..] {
+        assert_eq!(login(&access, &connect(Some("ann"), guess, THERE)).await, Err(Refusal::BadCredentials));
+    }
+    assert_eq!(login(&access, &connect(Some("ann"), "secret", THERE)).await, accepted(Some("ann")));
+}
+
 #[tokio::test]
 async fn the_password_of_an_unknown_user_is_not_tried_as_that_of_another() {
     let files = Files::new(&[("ann", "secret")], None);

@@ -3,6 +3,7 @@
 use crate::fingerprint::Fingerprint;
 use parking_lot::Mutex;
 use std::collections::HashMap;
+use std::collections::hash_map::Entry;
 use std::hash::{BuildHasher, RandomState};
 use std::net::{IpAddr, Ipv6Addr};
 use std::time::{Duration, Instant};
@@ -129,6 +130,16 @@ impl Limiter {
             failures.since = now;
         }
         is_full
+    }
+
+    /// Stops counting a password, because it was right.
+    pub(crate) fn succeeded(&self, user: &str, peer: IpAddr, password: &Fingerprint) {
+        if let Entry::Occupied(mut pair) = self.pairs.lock().entry(self.key(user, peer)) {
+            pair.get_mut().wrong.retain(|(wrong, _)| *wrong != password.short());
+            if pair.get().wrong.is_empty() {
+                pair.remove();
+            }
+        }
     }
 
     fn is_full(&self, failures: &Failures) -> bool {
