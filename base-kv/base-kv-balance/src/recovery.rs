@@ -3,7 +3,7 @@
 use crate::condition_times::ConditionTimes;
 use crate::range_order::RangeOrder;
 use crate::registry::{BalancerKind, StoreSetup};
-use crate::view::{SOON, quorum, sooner};
+use crate::view::{SOON, is_abandoned, quorum, sooner};
 use base_kv_api::balance::{Balancer, Command, Decision, Landscape, Liveness, NodeView, RegionState, ReplicaView};
 use base_kv_api::recovery::{Answer, Member, Recovery as Order, Standing, Survey};
 use base_kv_api::{RangeId, ReplicaId};
@@ -255,18 +255,25 @@ pub(crate) fn hope(landscape: &Landscape, voter: &Member) -> Option<String> {
     }
 }
 
-/// Returns a node that has reported a longer Raft log by gossip than any member in a survey has, and may return. A
-/// survey can't find such a replica if its node is stopped, or runs release 0.3.0.
+/// Returns a node that may return, and has reported newer data by gossip than any member in a survey has: a longer Raft
+/// log, or a later recovery. A survey can't find such a replica if its node is stopped, or runs release 0.3.0.
 #[must_use]
 pub fn newer_elsewhere(landscape: &Landscape, survey: &Survey) -> Option<NodeId> {
     let longest = |member: &Member| if let Answer::Here(there) = &member.answer { Some(there.last) } else { None };
-    let longest = survey.members.iter().filter_map(longest).max().filter(|_| !survey.complete)?;
-    let is_newer = |replica: &ReplicaView| {
-        let is_asked = survey.members.iter().any(|member| member.replica == replica.replica);
-        replica.range == survey.range && replica.last > longest && !is_asked
+    let longest = survey.members.iter().filter_map(longest).max()?;
+    let is_newer = |node: NodeId, replica: &ReplicaView| {
+        let mut members = survey.members.iter();
+        if replica.range.succeeds(&survey.range) {
+            let has_told =
+                members.any(|it| it.node == node && matches!(it.answer, Answer::Here(_) | Answer::OtherEpoch(_)));
+            return !has_told && !replica.voters.is_empty() && !is_abandoned(landscape, replica.range);
+        }
+        let is_longer = !survey.complete && replica.range == survey.range && replica.last > longest;
+        is_longer && members.all(|it| it.replica != replica.replica)
     };
     let may_return = |node: &NodeView| matches!(node.liveness, Liveness::Alive | Liveness::Left(_));
-    landscape.nodes.iter().find(|(_, node)| may_return(node) && node.replicas.iter().any(is_newer)).map(|(id, _)| *id)
+    let has_newer = |(id, node): &(&NodeId, &NodeView)| node.replicas.iter().any(|replica| is_newer(**id, replica));
+    landscape.nodes.iter().filter(|(_, node)| may_return(node)).find(has_newer).map(|(id, _)| *id)
 }
 
 /// Returns the last known log index of the members that don't answer, as their nodes reported it by gossip.

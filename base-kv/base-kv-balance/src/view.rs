@@ -142,7 +142,7 @@ pub(crate) fn outlasts(landscape: &Landscape, leader: &ReplicaView, recovered: R
 ///
 /// This happens if two halves of a cluster have recovered a range separately. The nodes of one half give their replicas
 /// up, but a node that was away at that time still has one when it returns.
-fn is_abandoned(landscape: &Landscape, range: RangeId) -> bool {
+pub(crate) fn is_abandoned(landscape: &Landscape, range: RangeId) -> bool {
     let members = || replicas(landscape).filter(|(_, _, replica)| replica.range == range);
     if members().any(|(_, node, replica)| is_alive(node) && replica.working_since.is_some()) {
         return false;

@@ -114,3 +114,34 @@ fn a_newer_replica_that_the_survey_lacks_counts_until_its_node_is_dead_or_evicte
     assert_eq!(states.map(|state| newer(state, (1, 10))), [true, true, false, false]);
     assert!(!newer(Liveness::Alive, (1, 9)));
 }
+
+#[test]
+fn a_later_recovery_on_a_stopped_node_counts_even_with_a_shorter_log() {
+    let newer = |range| {
+        let (mut landscape, run) = (landscape(Vec::new()), NodeRun { node: NodeId(4), incarnation: Incarnation(1) });
+        let voters = [(replica(4).replica, run.node)].into();
+        let (liveness, replicas) =
+            (Liveness::Left(Duration::ZERO), vec![ReplicaView { range, voters, last: (1, 1), ..replica(4) }]);
+        landscape.nodes.insert(run.node, NodeView { liveness, known: true, replicas, ..NodeView::unknown(run) });
+        newer_elsewhere(&landscape, &survey()).is_some()
+    };
+    let (own, later) = (survey().range, RangeId { epoch: survey().range.epoch + 1, ..survey().range });
+    assert_eq!([later, own, RangeId { lineage: own.lineage + 1, ..later }].map(newer), [true, false, false]);
+}
+
+#[test]
+fn a_later_recovery_on_a_member_counts_unless_the_member_has_told_the_survey() {
+    let (mut landscape, range) = (landscape(Vec::new()), RangeId { epoch: RANGE.epoch + 1, ..RANGE });
+    let (run, voters) =
+        (NodeRun { node: NodeId(3), incarnation: Incarnation(1) }, [(replica(3).replica, NodeId(3))].into());
+    let replicas = vec![ReplicaView { range, voters, ..replica(3) }];
+    landscape
+        .nodes
+        .insert(run.node, NodeView { liveness: Liveness::Alive, known: true, replicas, ..NodeView::unknown(run) });
+    let newer = [Answer::Silent("no TCP".to_owned()), Answer::OtherEpoch(range)].map(|answer| {
+        let mut survey = survey();
+        survey.members[2].answer = answer;
+        newer_elsewhere(&landscape, &survey).is_some()
+    });
+    assert_eq!(newer, [true, false]);
+}
