@@ -7,6 +7,7 @@ use super::shared_settings::SharedSettings;
 use super::status::Status;
 use base_kv_api::balance::{Landscape, Liveness, NodeView, REGION, RegionState, Role};
 use base_region::{Gate, Member, Needs, Phase, Record, Roster};
+use base_rpc::Mesh;
 use base_types::NodeId;
 use management::Condition;
 use management::model::{Alarm, LastPromotion, Region, Regions};
@@ -179,8 +180,10 @@ impl Status {
         let (limit, all) = (self.active_region.max_lag()?.as_secs(), self.with_regions()?);
         let (name, record) =
             (all.nodes.get(&node).filter(|node| is_running(node))?.region_name()?, self.lease_record());
-        let stays =
-            |Member(id)| id != node.0 && all.nodes.get(&NodeId(id)).is_some_and(|it| is_running(it) && !it.draining);
+        let stays = |Member(id)| {
+            let runs = all.nodes.get(&NodeId(id)).is_some_and(|it| is_running(it) && !it.draining);
+            id != node.0 && runs && !self.rpc.is_unreachable(NodeId(id))
+        };
         if may_lack_lease(&record, name) && record.spare_members(name, stays).is_none() {
             // New nodes count only once all members have stored the new roster.
             let to_do = match record.plan.is_joint() {

@@ -383,9 +383,10 @@ impl Status {
         for control in &self.controls {
             let landscape = control.landscape();
             // A node that has just started opens its stores first, and reports its replicas by gossip later.
-            let is_live = |node: &NodeId| {
-                let is_alive = landscape.nodes.get(node).is_some_and(|it| it.liveness == Liveness::Alive && it.known);
-                is_alive && !self.rpc.is_unreachable(*node)
+            let is_live = |other: &NodeId| {
+                let is_alive = landscape.nodes.get(other).is_some_and(|it| it.liveness == Liveness::Alive && it.known);
+                // The quorum may reach `node`, even if this one doesn't.
+                is_alive && (*other == node || !self.rpc.is_unreachable(*other))
             };
             let stays = |other: &&NodeId| {
                 let is_draining = landscape.nodes.get(*other).is_none_or(|it| it.draining);
