@@ -283,6 +283,24 @@ fn no_command_says_that_a_standby_node_may_stop_while_the_active_region_needs_it
 }
 
 #[test]
+fn a_switch_is_refused_if_the_old_region_could_grant_no_leases_afterwards() -> io::Result<()> {
+    let (net, scratch) = (Net::loopback(3), TempDir::new()?);
+    let mut cluster = with_limited_lag(&net, scratch.path())?;
+    cluster.kill(1)?;
+    until_says(&cluster, 0, "recover --yes", true, "")?;
+    until_says(&cluster, 0, "status", false, "dead")?;
+    let mut refusal = String::new();
+    wait_until("the switch is judged", LIMIT, || {
+        let code;
+        (code, refusal) = cluster.run(0, &["region", "switch", "west"])?;
+        assert_ne!(code, Some(0), "{refusal}");
+        Ok(refusal.contains("too many nodes of east are down"))
+    })?;
+    until_says(&cluster, 0, "evict n1", true, "")?;
+    until_says(&cluster, 0, "region switch west", true, "region west: active")
+}
+
+#[test]
 fn new_standby_nodes_do_not_replace_an_old_one_while_another_node_is_down() -> io::Result<()> {
     let (net, scratch) = (Net::loopback(6), TempDir::new()?);
     let mut cluster = with_limited_lag(&net, scratch.path())?;

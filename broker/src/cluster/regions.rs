@@ -166,11 +166,15 @@ impl Status {
         record
     }
 
+    /// Returns whether a member runs and responds to calls, by which it grants leases.
+    fn grants_leases(&self, all: &Landscape, Member(id): Member) -> bool {
+        all.nodes.get(&NodeId(id)).is_some_and(is_running) && !self.rpc.is_unreachable(NodeId(id))
+    }
+
     /// Returns how many nodes can fail before the limit for the lag stops the active region, if there is one.
     pub(crate) fn spare_lease_nodes(&self) -> Option<usize> {
-        let (nodes, record) =
-            (self.active_region.max_lag().and_then(|_| self.with_regions())?.nodes, self.lease_record());
-        let runs = |member: Member| nodes.get(&NodeId(member.0)).is_some_and(is_running);
+        let (all, record) = (self.active_region.max_lag().and_then(|_| self.with_regions())?, self.lease_record());
+        let runs = |member| self.grants_leases(&all, member);
         let regions = record.plan.roster.values().filter(|region| may_lack_lease(&record, region));
         regions.map(|region| record.spare_members(region, runs).unwrap_or(0)).min()
     }
@@ -180,9 +184,9 @@ impl Status {
         let (limit, all) = (self.active_region.max_lag()?.as_secs(), self.with_regions()?);
         let (name, record) =
             (all.nodes.get(&node).filter(|node| is_running(node))?.region_name()?, self.lease_record());
-        let stays = |Member(id)| {
-            let runs = all.nodes.get(&NodeId(id)).is_some_and(|it| is_running(it) && !it.draining);
-            id != node.0 && runs && !self.rpc.is_unreachable(NodeId(id))
+        let stays = |member: Member| {
+            let is_draining = all.nodes.get(&NodeId(member.0)).is_some_and(|it| it.draining);
+            member.0 != node.0 && !is_draining && self.grants_leases(&all, member)
         };
         if may_lack_lease(&record, name) && record.spare_members(name, stays).is_none() {
             // New nodes count only once all members have stored the new roster.
@@ -379,6 +383,15 @@ impl Status {
             record.lease(granted) == Err(Some(active))
                 && (record.lease_needs(active) == Needs::Majority || has_new_nodes)
         })
+    }
+
+    /// Returns the active region if the limit for the lag would stop the cluster after a switch, because that region
+    /// then grants leases only with most of its nodes.
+    pub(crate) fn unfit_as_standby(&self) -> Option<String> {
+        let (all, mut record) = (self.active_region.max_lag().and(self.with_regions())?, self.lease_record());
+        record.plan.phase = Phase::Moving;
+        let active = record.plan.active.clone()?;
+        record.spare_members(&active, |member| self.grants_leases(&all, member)).is_none().then_some(active)
     }
 
     fn lacks_own_lease(&self, active: &str) -> Option<Alarm> {

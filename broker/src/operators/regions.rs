@@ -197,6 +197,12 @@ fn check_target(status: &Status, groups: &Groups, target: &Region) -> Result<(),
             target.name
         )));
     }
+    if let Some(active) = status.unfit_as_standby() {
+        return Err(AskError::conflict(format!(
+            "the lag limit would stop the cluster, because too many nodes of {active} are down; start or \
+             evict them, or run `hermod region max-lag off`"
+        )));
+    }
     let why = "only some stores have spreadVotersOver=region, so the switch could never end; set it for all or none";
     let all_serve = status.spreads_over_regions().ok_or_else(|| AskError::conflict(why))?;
     if !all_serve && let Some(tenants) = groups.unserved_by(&status.labels_in(&target.name, groups::LABEL)) {
