@@ -140,6 +140,14 @@ impl Net {
         }
     }
 
+    /// Sets whether the TCP segments between a host and all other hosts are lost. These carry Raft and the calls.
+    pub fn drop_tcp(&self, host: usize, drops: bool) {
+        for other in (0..self.hosts).filter(|other| *other != host) {
+            self.set(host, other, |link| link.drops_tcp = drops);
+            self.set(other, host, |link| link.drops_tcp = drops);
+        }
+    }
+
     /// Delays the packets between all hosts, in each direction.
     pub fn delay(&self, delay: Duration, jitter: Duration) {
         for from in 0..self.hosts {

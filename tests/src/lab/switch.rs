@@ -10,6 +10,10 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
+/// Protocol numbers in an IPv4 header.
+const TCP: u8 = 6;
+const UDP: u8 = 17;
+
 /// Ethernet switch in this process, which connects TAP devices. All frames pass through it, so each link can be cut,
 /// lossy or slow, also in one direction only, without a packet filter in the kernel.
 ///
@@ -24,6 +28,8 @@ pub(super) struct Link {
     pub(super) cut: bool,
     /// Whether all UDP datagrams are lost.
     pub(super) drops_udp: bool,
+    /// Whether all TCP segments are lost.
+    pub(super) drops_tcp: bool,
     /// Percentage of frames that are lost.
     pub(super) loss: u8,
     /// Average delay of a frame.
@@ -126,7 +132,8 @@ impl Switch {
             let mut table = lock(&self.0.table);
             let link = table.links[at];
             if link.cut
-                || (link.drops_udp && is_udp(frame))
+                || (link.drops_udp && protocol(frame) == Some(UDP))
+                || (link.drops_tcp && protocol(frame) == Some(TCP))
                 || (link.loss > 0 && table.random.below(100) < u64::from(link.loss))
             {
                 return;
@@ -184,9 +191,9 @@ fn station(frame: &[u8]) -> Option<usize> {
     }
 }
 
-/// Returns whether a frame has an IPv4 packet with the protocol UDP.
-fn is_udp(frame: &[u8]) -> bool {
-    matches!(frame.get(12..24), Some([8, 0, .., 17]))
+/// Returns the protocol number of the IPv4 packet in a frame.
+fn protocol(frame: &[u8]) -> Option<u8> {
+    if let Some([8, 0, .., protocol]) = frame.get(12..24) { Some(*protocol) } else { None }
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

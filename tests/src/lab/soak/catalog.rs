@@ -182,6 +182,7 @@ pub(super) static KINDS: &[Kind] = &[
     ),
     action("restart-all", Maintenance, maintenance::restart_all, &[("gap", &["0", "2", "10"])]),
     action("skew-clock", Maintenance, clocks::skew, &[("by", &["ahead", "behind"])]),
+    action("ask-without-tcp", Maintenance, maintenance::ask_without_tcp, &[]),
     action("rebalance", Maintenance, maintenance::rebalance, &[HOW]),
     action("backup", Disasters, disasters::back_up, &[HOW]),
     action(

@@ -15,6 +15,27 @@ pub(super) fn wait(site: &mut Site<'_>) -> io::Result<()> {
     site.pass(site.step.seconds("seconds"))
 }
 
+/// Blocks the TCP connections of one of three voters, whose gossip goes on. The quorum then needs both other voters, so
+/// no node may approve their stop (P12).
+pub(super) fn ask_without_tcp(site: &mut Site<'_>) -> io::Result<()> {
+    site.without_fault(|site| {
+        let [blocked, first, second] = site.draw_members(site.members.len())[..] else { return Ok(()) };
+        site.load.fault();
+        site.cluster.net().drop_tcp(blocked, true);
+        // Until its connections have timed out, no node knows of the fault.
+        site.pass(site.tolerable(Duration::from_secs(15)))?;
+        for (asked, needed) in [(blocked, first), (blocked, second), (first, second), (second, first)] {
+            site.require(Breach::Dishonest, Duration::from_secs(10), |site| {
+                let command = site.cluster.command_as("can-stop", asked, &["can-stop", &site.names[needed]])?;
+                let (is_approved, output) = site.outcome(command)?;
+                Ok(is_approved.then(|| format!("host {} approves the stop of a needed voter: {output}", asked + 1)))
+            })?;
+        }
+        site.cluster.net().drop_tcp(blocked, false);
+        site.until_healthy()
+    })
+}
+
 pub(super) fn add_nodes(site: &mut Site<'_>) -> io::Result<()> {
     let mut count = site.step.number("count").min(NODES.1.saturating_sub(site.members.len()));
     if count > 0 && !site.step.is("data", "none") {
