@@ -202,7 +202,7 @@ pub(super) static KINDS: &[Kind] = &[
         Disasters,
         disasters::recover,
         &[
-            ("old", &["returns", "gone", "diverged", "outdated"]),
+            ("old", &["returns", "gone", "diverged", "outdated", "unrecovered"]),
             (
                 "writes",
                 &[

@@ -107,9 +107,9 @@ pub(super) fn recover(site: &mut Site<'_>) -> io::Result<()> {
             None => recover_by_mistake(site),
         };
     }
-    let is_planted = site.setup.is("plant", "dropped-retained");
     let diverged = if site.step.is("old", "diverged") { site.without_fault(Diverged::create)? } else { None };
-    let outdated = if site.step.is("old", "outdated") { site.without_fault(Outdated::create)? } else { None };
+    let is_outdated = matches!(site.step.get("old"), "outdated" | "unrecovered");
+    let outdated = if is_outdated { site.without_fault(Outdated::create)? } else { None };
     let lost = match (&diverged, &outdated) {
         (Some(diverged), _) => diverged.nodes.clone(),
         (_, Some(outdated)) => outdated.lost.to_vec(),
@@ -117,10 +117,30 @@ pub(super) fn recover(site: &mut Site<'_>) -> io::Result<()> {
     };
     let failed = lose(site, &lost)?;
     site.until_dead(lost.len())?;
-    let is_automatic = site.setup.is("balancers", "bifromq");
     if let Some(outdated) = &outdated {
-        outdated.start(site, is_automatic)?;
+        outdated.start(site, site.setup.is("balancers", "bifromq"))?;
     }
+    let loss = recover_survivors(site, failed)?;
+    if let Some(outdated) = outdated {
+        outdated.check(site)?;
+    }
+    if site.step.is("old", "gone") {
+        site.add(lost.len())?;
+    } else {
+        site.take_back(&lost)?;
+    }
+    site.until_healthy()?;
+    site.until_ready()?;
+    if let Some(diverged) = diverged {
+        diverged.import(site, &loss)?;
+    }
+    site.holds_fault = false;
+    Ok(())
+}
+
+/// Recovers from the loss of the quorum at the time `failed`, and returns the announced loss. Leaves faults on hold.
+pub(super) fn recover_survivors(site: &mut Site<'_>, failed: u64) -> io::Result<Loss> {
+    let is_automatic = site.setup.is("balancers", "bifromq");
     if !is_automatic && site.attempt(&["recover", "--yes"])?.is_empty() && !site.step.is("how", "once") {
         site.run(&["recover", "--yes"])?;
     }
@@ -135,31 +155,16 @@ pub(super) fn recover(site: &mut Site<'_>) -> io::Result<()> {
     let mut reports: Vec<_> =
         site.members.iter().flat_map(|node| site.cluster.events(*node, "rangeRecovered")).collect();
     reports.retain(|report| report["atMillis"].as_u64().is_some_and(|at| site.load.time_of(at) > failed));
-    if is_planted {
+    if site.setup.is("plant", "dropped-retained") {
         let oldest = format!("DELETE /api/v1/retained?filter=retained/{RUN}/{}", CLIENTS.retained);
         tenants::ask(site, oldest, Value::Null)?;
     }
     let loss = Loss::of_reports(&reports, failed, |millis| site.load.time_of(millis));
     end_rollback(site, loss.clone(), "`hermod recover` has succeeded")?;
-    if let Some(outdated) = outdated {
-        outdated.check(site)?;
-    }
     // Only the route store has users, tokens, bans and quotas.
     reports.retain(|report| report["store"] == "dist");
     let undone = Loss::of_reports(&reports, failed, |millis| site.load.time_of(millis)).sessions;
-    access::roll_back(site, &undone)?;
-    if site.step.is("old", "gone") {
-        site.add(lost.len())?;
-    } else {
-        site.take_back(&lost)?;
-    }
-    site.until_healthy()?;
-    site.until_ready()?;
-    if let Some(diverged) = diverged {
-        diverged.import(site, &loss)?;
-    }
-    site.holds_fault = false;
-    Ok(())
+    access::roll_back(site, &undone).map(|()| loss)
 }
 
 /// Recovers a cut-off node, while the other nodes delete a tenant and reuse its name. The node archives its data when
@@ -310,7 +315,7 @@ fn recover_sessions_by_mistake(site: &mut Site<'_>, ledger: &Ledger, stale: usiz
 }
 
 /// Kills nodes, gives them up, and returns the time of their loss.
-fn lose(site: &mut Site<'_>, nodes: &[usize]) -> io::Result<u64> {
+pub(super) fn lose(site: &mut Site<'_>, nodes: &[usize]) -> io::Result<u64> {
     site.holds_fault = true;
     site.end_fault()?;
     // Bridges are not in backups, and the survivors may lack the queue.

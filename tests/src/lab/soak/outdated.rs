@@ -1,6 +1,7 @@
 //! A recovery that begins at a voter which was down while another node joined. That node has the newer data, and the
-//! voter has never heard of it.
+//! voter has never heard of it. With `old=unrecovered`, the voter has also missed a recovery, and the node is stopped.
 
+use super::disasters::{lose, recover_survivors};
 use super::site::{Site, TIMEOUT};
 use super::tenants::ask;
 use crate::lab::findings::Breach;
@@ -13,6 +14,8 @@ pub(super) struct Outdated {
     voter: usize,
     /// The other two voters.
     pub(super) lost: [usize; 2],
+    /// The new node, if it is to be stopped when the recovery begins.
+    stopped: Option<usize>,
     topic: String,
 }
 
@@ -22,8 +25,15 @@ impl Outdated {
         site.until_healthy()?;
         let [voter, first, second] = site.draw_members(site.members.len())[..] else { return Ok(None) };
         let Some(&new) = site.unused_hosts().first() else { return Ok(None) };
-        site.kill(&[voter])?;
-        site.until_dead(1)?;
+        let misses_recovery = site.step.is("old", "unrecovered") && !site.setup.is("balancers", "bifromq");
+        if misses_recovery {
+            let failed = lose(site, &[voter, second])?;
+            site.until_dead(2)?;
+            recover_survivors(site, failed)?;
+        } else {
+            site.kill(&[voter])?;
+            site.until_dead(1)?;
+        }
         site.members.push(new);
         site.start_empty(new, None)?;
         let topic = format!("outdated/{}", site.fresh_name());
@@ -34,13 +44,21 @@ impl Outdated {
             Ok(page["messages"][0].is_null().then(|| "the new node gets no replica".to_owned()))
         })?;
         site.pass(Duration::from_secs(2))?;
-        Ok(Some(Self { voter, lost: [first, second], topic }))
+        Ok(Some(Self { voter, lost: [first, second], stopped: misses_recovery.then_some(new), topic }))
     }
 
     /// Starts the voter, and recovers there unless a balancer does.
     pub(super) fn start(&self, site: &mut Site<'_>, is_automatic: bool) -> io::Result<()> {
         site.take_back(&[self.voter])?;
         site.pass(Duration::from_secs(10))?;
+        if let Some(node) = self.stopped {
+            site.stop(&[node])?;
+            // If this succeeds, the message is lost.
+            let command = site.cluster.command_as("recover", self.voter, &["recover", "--yes"])?;
+            site.outcome(command)?;
+            site.launch(node)?;
+            return site.insist_at(node, &["recover", "--yes"]);
+        }
         if is_automatic { Ok(()) } else { site.insist_at(self.voter, &["recover", "--force"]) }
     }
 
