@@ -1262,7 +1262,8 @@ fn no_new_tenant_gets_what_a_restore_has_brought_back_of_a_deleted_one() -> io::
         run(&node, &["backup", "create", add[0], "--tenant", "acme"])?;
         run(&node, &delete)?;
         run(&node, &["restore", add[0], "--tenant", "acme"])?;
-        assert!(refused(&node, &create)?.contains("already exists"), "{add:?}");
+        let why = refused(&node, &create)?;
+        assert!(why.contains("already exists") && why.contains("`hermod tenant unset acme Enabled`"), "{add:?}: {why}");
         run(&node, &delete)?;
     }
     run(&node, &create).map(drop)

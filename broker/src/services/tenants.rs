@@ -8,7 +8,7 @@ use super::errors::refused;
 use crate::metadata::enabled::{ENABLED, disables};
 use base_cluster::Cluster;
 use base_kv_api::KvError;
-use base_types::{TenantId, WallMs};
+use base_types::{TenantId, WallMs, shell};
 use hermod_data_path::delivery::node::Node;
 use hermod_data_path::tenants::groups::{Groups, LABEL};
 use hermod_data_path::tenants::quotas::Quota;
@@ -112,7 +112,14 @@ fn refuse_if_disabled(
     if !is_disabled || is_gone {
         return Ok(());
     }
-    let advice = if is_deleted { "; its deletion is unfinished or was undone, so delete it again first" } else { "" };
+    let advice = match is_deleted {
+        true => format!(
+            "; it has data from a restore or an unfinished deletion. To keep that data, run `hermod tenant unset {} \
+             Enabled`; to begin without it, delete the tenant again",
+            shell(tenant.as_str())
+        ),
+        false => String::new(),
+    };
     Err(AskError::conflict(format!("the tenant {:?} already exists, and is disabled{advice}", tenant.as_str())))
 }
 
