@@ -101,6 +101,14 @@ pub enum Change {
 }
 
 impl Plan {
+    /// Returns whether a further standby region with this lag in milliseconds would stop the active one by joining.
+    fn would_stop_for(&self, region: &str, lag: Option<u64>) -> bool {
+        let regions = || self.roster.values();
+        let is_further = regions().all(|it| it != region) && regions().any(|it| !self.is_active(it));
+        let is_behind = self.limit.is_some_and(|limit| lag.is_none_or(|lag| lag >= limit.secs * 1000 / 2));
+        is_further && is_behind && !self.is_active(region)
+    }
+
     fn first(version: u64, active: String, limit: Option<u64>, roster: Roster) -> Self {
         let limit = limit.map(|secs| Limit { secs, since: version });
         Self { version, active: Some(active), phase: Phase::Moving, limit, roster, earlier: None }
@@ -172,7 +180,9 @@ impl Record {
         let mut plan = self.plan.clone();
         let current = reports.iter().filter(|(_, report)| report.record.lineage == self.lineage);
         for (member, report) in current.clone() {
-            if let Some(region) = report.region.as_ref().filter(|it| self.plan.roster.get(member) != Some(it)) {
+            if let Some(region) = report.region.as_ref().filter(|it| self.plan.roster.get(member) != Some(it))
+                && (self.plan.roster.contains_key(member) || !self.plan.would_stop_for(region, report.lag))
+            {
                 plan.keep_earlier();
                 plan.roster.insert(*member, region.clone());
             }

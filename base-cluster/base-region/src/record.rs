@@ -134,7 +134,7 @@ impl Record {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::machine::{Census, Reports};
+    use crate::machine::{Census, Report, Reports};
     use crate::plan::Change;
 
     fn changed(record: &Record, change: Change) -> Record {
@@ -151,6 +151,19 @@ mod tests {
         other.merge(&one);
         assert_eq!(one, other);
         one
+    }
+
+    #[test]
+    fn a_further_standby_joins_under_a_limit_only_once_it_has_caught_up() {
+        let joins = |limit, region: &str, lag| {
+            let roster = [(Member(1), "east".to_owned()), (Member(2), "west".to_owned())].into();
+            let record = changed(&Record::default(), Change::Begin { active: "east".to_owned(), limit, roster });
+            let report = Report { record: record.clone(), region: Some(region.to_owned()), lag, ..Report::default() };
+            let census = Census { of_version: record.plan.version, ..Census::default() };
+            record.upkeep(&census, &[(Member(3), report)].into()).is_some_and(|plan| plan.roster.len() == 3)
+        };
+        assert_eq!([None, Some(9000), Some(100)].map(|lag| joins(Some(10), "north", lag)), [false, false, true]);
+        assert!(joins(None, "north", None) && joins(Some(10), "west", None) && joins(Some(10), "east", None));
     }
 
     #[test]

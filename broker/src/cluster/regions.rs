@@ -200,8 +200,8 @@ impl Status {
                  or run `hermod region max-lag off`"
             ));
         }
-        // The limit applies to every other region, even if it votes because of `spreadVotersOver`.
-        if record.plan.active.as_deref() == Some(name) {
+        // The limit applies to every other region that has joined, even if it votes because of `spreadVotersOver`.
+        if record.plan.active.as_deref() == Some(name) || record.plan.members_of(name).next().is_none() {
             return None;
         }
         let lack = self.lack_of_copy_without(node, name, limit)?;
