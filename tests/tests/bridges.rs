@@ -187,9 +187,15 @@ fn a_bridge_is_deleted_with_its_tenant() -> io::Result<()> {
         let (is_done, why) = hall.run(&["bridges", "set", name, &file.to_string_lossy()])?;
         assert!(is_done, "{why}");
     }
+    assert!(hall.run(&["backup", "create", "backup"])?.0);
     wait_until("the tenant is deleted", LIMIT, || Ok(hall.run(&["tenant", "delete", "acme", "--yes"])?.0))?;
     let listed = hall.run(&["bridges"])?.1;
     assert!(listed.contains("kept") && !listed.contains("gone"), "{listed}");
+
+    // A restore leaves the bridge behind, as an interrupted deletion does.
+    assert!(hall.run(&["restore", "backup", "--tenant", "acme", "--only", "bridges"])?.0);
+    let (is_done, why) = hall.run(&["tenant", "set", "acme", "Enabled=new"])?;
+    assert!(!is_done && why.contains("already exists"), "{why}");
     Ok(())
 }
 

@@ -523,6 +523,21 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn a_departed_worker_that_can_not_be_removed_keeps_no_other_one_in_its_group() {
+        let (cluster, service, stream) = begin().await;
+        let (node, client) = (&service.node, ClientId::new("worker").unwrap());
+        for (number, name) in [(1, "first"), (2, "second")] {
+            let group = Group { name: name.to_owned(), filter: TopicFilter::new("#").unwrap() };
+            let worker = (WorkerId { run: node.run, number }, &client);
+            node.inbox.streams().join(&stream, &group, worker, Start::First, None).await.unwrap();
+        }
+        cluster.members[0].to_inboxes.doom("first", Fate::Refused);
+        service.tend().await.unwrap();
+        let view = node.inbox.streams().catalog(None, true).await.streams.into_values().next().unwrap();
+        assert_eq!(view.groups.values().map(|group| group.workers.len()).collect::<Vec<_>>(), [1, 0]);
+    }
+
+    #[tokio::test]
     async fn a_decided_change_that_another_one_overtakes_is_partly_applied() {
         let (cluster, service, Stream { tenant, name, .. }) = begin().await;
         let overtake = async { service.change(&tenant, &name, &topics("later")).await.unwrap() };

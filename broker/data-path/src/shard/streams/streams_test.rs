@@ -245,7 +245,13 @@ async fn retention_removes_the_old_messages_of_all_ranges_before_the_new_ones_of
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_group_that_began_now_skips_nothing_in_the_ranges_that_missed_its_creation() {
+async fn a_group_with_a_late_start_skips_nothing_in_the_ranges_that_missed_its_creation() {
+    for filter in ["$share/stream:t:g@now/#", "$share/stream:t:g@-5s/#"] {
+        check_missed_creation(filter).await;
+    }
+}
+
+async fn check_missed_creation(filter: &'static str) {
     let (cluster, stream) = (Cluster::start_spread(1).await, stream());
     let node = &cluster.members[0].node;
     define(node, &stream).await;
@@ -256,9 +262,10 @@ async fn a_group_that_began_now_skips_nothing_in_the_ranges_that_missed_its_crea
     for client in ["a", "b", "c", "d", "e", "f"] {
         cluster.connect(0, clean(Version::V5, client)).await.publish(sized(1, QoS::AtLeastOnce)).await;
     }
+    cluster.skip(Duration::from_secs(10));
     let mut worker = cluster.connect(0, clean(Version::V5, "second")).await;
-    worker.subscribe("$share/stream:t:g@now/#", QoS::AtLeastOnce).await;
-    assert_eq!(view(node).await.groups[&group].waiting, 6);
+    worker.subscribe(filter, QoS::AtLeastOnce).await;
+    assert_eq!(view(node).await.groups[&group].waiting, 6, "{filter}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
