@@ -26,6 +26,8 @@ use tracing::{debug, warn};
 
 /// Time for which SUBACK waits for the ranges. One without a majority is joined when it is back.
 const OPENS_WITHIN: Duration = Duration::from_secs(3);
+/// Usual time in which a worker joins all ranges. Several workers often start at once.
+const CREATED_WITHIN: Duration = Duration::from_millis(200);
 /// Time between two searches for a stream that does not exist.
 const FIND_EVERY: Duration = Duration::from_secs(2);
 /// Time between two checks that the node of a worker reaches the cluster.
@@ -104,7 +106,7 @@ impl Follower {
         let opened = Opened { stream, worker: group.map(|group| (group, worker)) };
         if let Some((group, worker)) = &opened.worker {
             // A range may have missed the creation of the group, so `now` or `-5s` would skip its messages since then.
-            let start = if start != Start::First && self.is_idle(&opened.stream, group).await {
+            let start = if start != Start::First && self.existed(&opened.stream, group).await {
                 self.since.set(Start::First);
                 Start::First
             } else {
@@ -131,11 +133,15 @@ impl Follower {
         Ok(opened)
     }
 
-    /// Returns whether a group exists in some range, and has no worker that would create it in the others.
-    async fn is_idle(&self, stream: &Stream, group: &Group) -> bool {
+    /// Returns whether a group exists in some range. If so, gives its first worker time to create it in the others.
+    async fn existed(&self, stream: &Stream, group: &Group) -> bool {
         let catalog = self.streams().catalog(Some(&stream.tenant), true).await;
         let view = catalog.streams.values().find(|view| view.stream.id == stream.id);
-        view.and_then(|view| view.groups.get(group)).is_some_and(|group| group.workers.is_empty())
+        let Some(group) = view.and_then(|view| view.groups.get(group)) else { return false };
+        if !group.workers.is_empty() && self.shard.node.inbox.is_spread() {
+            sleep(CREATED_WITHIN).await;
+        }
+        true
     }
 
     fn request(&self, opened: &Opened, cursors: &[Cursor], has_room: bool) -> Read {

@@ -247,25 +247,28 @@ async fn retention_removes_the_old_messages_of_all_ranges_before_the_new_ones_of
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_group_with_a_late_start_skips_nothing_in_the_ranges_that_missed_its_creation() {
     for filter in ["$share/stream:t:g@now/#", "$share/stream:t:g@-5s/#"] {
-        check_missed_creation(filter).await;
+        check_missed_creation(filter, true).await;
+        check_missed_creation(filter, false).await;
     }
 }
 
-async fn check_missed_creation(filter: &'static str) {
+async fn check_missed_creation(filter: &'static str, has_left: bool) {
     let (cluster, stream) = (Cluster::start_spread(1).await, stream());
     let node = &cluster.members[0].node;
     define(node, &stream).await;
     let group = Group { name: "g".to_owned(), filter: TopicFilter::new("#").unwrap() };
     let (first, client) = (WorkerId { run: node.run, number: u64::MAX }, ClientId::new("first").unwrap());
     node.inbox.streams().join(&stream, &group, (first, &client), Start::Now, Some(0)).await.unwrap();
-    node.inbox.streams().advance(&stream, &group, first, &[], true).await.unwrap();
+    if has_left {
+        node.inbox.streams().advance(&stream, &group, first, &[], true).await.unwrap();
+    }
     for client in ["a", "b", "c", "d", "e", "f"] {
         cluster.connect(0, clean(Version::V5, client)).await.publish(sized(1, QoS::AtLeastOnce)).await;
     }
     cluster.skip(Duration::from_secs(10));
     let mut worker = cluster.connect(0, clean(Version::V5, "second")).await;
     worker.subscribe(filter, QoS::AtLeastOnce).await;
-    assert_eq!(view(node).await.groups[&group].waiting, 6, "{filter}");
+    assert_eq!(view(node).await.groups[&group].waiting, 6, "{filter}, {has_left}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
