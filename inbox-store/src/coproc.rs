@@ -8,6 +8,7 @@ use crate::schema::spreading::Spreading;
 use crate::state::{Notice, State};
 use crate::streams::transfer;
 use crate::transfer::adoption;
+use crate::transfer::adoption::Part;
 use base_kv_api::{ApplyCx, Coproc, KvError, KvRead, KvSpace, RangeId, Visit};
 use base_types::ClientKey;
 use bytes::Bytes;
@@ -231,6 +232,11 @@ impl Coproc for InboxCoproc {
         }
         let mut last = Visit::More;
         adoption::parts(keys, after, &mut |place, incarnation, part| {
+            // The log format of the importing cluster is unknown here.
+            let part = match part {
+                Part::Subscriptions(all, _) => Part::Subscriptions(all, Vec::new()),
+                other => other,
+            };
             last = each(place, command::adopt(from.lineage, incarnation, &part, None, false));
             last
         })?;

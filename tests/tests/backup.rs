@@ -573,6 +573,24 @@ fn the_sessions_of_a_partial_restore_expire_only_when_it_is_completed_replaced_o
     Ok(())
 }
 
+#[test]
+fn a_restored_session_gets_the_retained_messages_that_were_due_at_the_backup() -> io::Result<()> {
+    const TOPICS: usize = 1500;
+    let (old, new) = (Node::start_default()?, Node::start_default()?);
+    let mut client = guest(old.mqtt())?;
+    (0..TOPICS).try_for_each(|number| client.publish(&format!("site/{number}"), "x", 1, true).map(drop))?;
+    let mut slow = persistent(old.mqtt(), "slow")?;
+    slow.be_silent();
+    slow.subscribe("site/#", 1)?;
+    slow.disconnect()?;
+    let file = old.scratch().join("backup").display().to_string();
+    run(&old, &["backup", "create", &file])?;
+    run(&new, &["restore", &file])?;
+    let topics: BTreeSet<_> = persistent(new.mqtt(), "slow")?.messages(TOPICS)?.into_iter().map(|it| it.0).collect();
+    assert_eq!(topics.len(), TOPICS);
+    Ok(())
+}
+
 /// Starts a node, and returns it with the backup of a stream `t` with this many large messages, which it has deleted.
 fn backup_of_deleted_stream(messages: usize) -> io::Result<(Node, Vec<u8>)> {
     let (node, large) = (Node::start_default()?, "x".repeat(100_000));

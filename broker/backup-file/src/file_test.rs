@@ -64,6 +64,7 @@ pub(crate) fn samples() -> Vec<Record> {
             SubscriptionFilter::parse(&"$share/g/a/#".into()).unwrap(),
             SubscriptionOptions { identifier: Some(300), ..SubscriptionOptions::default() },
         )],
+        retained_due: Vec::new(),
         messages: vec![entry(4), entry(5)],
     };
     let setting = |kind| Record::Setting { kind, key: "k".into(), value: r#"{"a":1}"#.into() };
@@ -124,16 +125,16 @@ fn a_job_that_is_set_aside_never_counts_as_sent_at_qos_2() {
     let job = &mut part.messages[0];
     (job.qos, job.groups) = (QoS::ExactlyOnce, inbox_api::GroupId(1).into());
     job.groups.set_aside();
-    for (with_groups, wanted) in [(true, (QoS::ExactlyOnce, true)), (false, (QoS::AtLeastOnce, false))] {
+    for (is_extended, wanted) in [(true, (QoS::ExactlyOnce, true)), (false, (QoS::AtLeastOnce, false))] {
         let mut encoded = Vec::new();
-        records[4].encode(&mut encoded, with_groups);
+        records[4].encode(&mut encoded, is_extended);
         let Some(Ok(Record::Session(part))) = crate::records(encoded.into()).next() else { panic!() };
         assert_eq!((part.messages[0].qos, part.messages[0].groups.is_set_aside()), wanted);
     }
 }
 
 #[test]
-fn only_format_2_has_the_shared_subscriptions_that_have_chosen_a_message() {
+fn only_format_2_has_the_shared_subscriptions_of_a_message_and_the_due_retained_messages() {
     let mut groups = Groups::default();
     for text in ["$share/g/a/#", "$oshare/h/a/b"] {
         let SubscriptionFilter::Shared(shared) = SubscriptionFilter::parse(&text.into()).unwrap() else { panic!() };
@@ -142,6 +143,7 @@ fn only_format_2_has_the_shared_subscriptions_that_have_chosen_a_message() {
     let mut chosen = samples();
     let Record::Session(part) = &mut chosen[4] else { panic!("the samples have changed") };
     part.messages[0].groups = groups;
+    part.retained_due = vec![(0, Some(TopicName::new("a/b").unwrap())), (1, None)];
     assert_eq!(file(&chosen), file(&samples()));
 
     let mut extended = Vec::new();

@@ -90,8 +90,8 @@ pub struct Head {
     /// settings are then those that the node last knew.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub lacks_users: bool,
-    /// Whether the backup may contain bridges, ACL rules, balancer settings, deleted tenants, or the shared
-    /// subscriptions that have chosen a queued message.
+    /// Whether the backup may contain bridges, ACL rules, balancer settings, deleted tenants, the shared
+    /// subscriptions that have chosen a queued message, or the retained messages that are due.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_extended: bool,
     /// Earlier backups that this one needs, because it contains only what differs from the first of them.

@@ -6,7 +6,7 @@
 
 use base_types::wire::{Reader, WireError, put_prefixed, put_varint};
 use base_types::{
-    ClientId, ClientKey, Message, PacketId, QoS, SubscriptionFilter, SubscriptionOptions, TenantId, WallMs,
+    ClientId, ClientKey, Message, PacketId, QoS, SubscriptionFilter, SubscriptionOptions, TenantId, TopicName, WallMs,
 };
 use bytes::Bytes;
 use bytestring::ByteString;
@@ -21,7 +21,7 @@ const RETAINED: u8 = 3;
 const SETTING: u8 = 4;
 const STREAM: u8 = 5;
 /// Like [`SESSION`], but messages may have [`SHARED`], which releases up to 0.3.0 would misread. Needs format 2.
-const SESSION_WITH_GROUPS: u8 = 6;
+const EXTENDED_SESSION: u8 = 6;
 
 /// Part of the data of a cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -114,6 +114,9 @@ pub struct SessionPart {
     pub state: Option<SessionState>,
     /// Subscriptions with their options.
     pub subscriptions: Vec<(SubscriptionFilter, SubscriptionOptions)>,
+    /// Subscriptions whose retained messages are not all queued yet, in their order. Each has its index in
+    /// `subscriptions`, and the last topic that is queued.
+    pub retained_due: Vec<(usize, Option<TopicName>)>,
     /// Queued messages in order.
     pub messages: Vec<Entry>,
 }
@@ -208,15 +211,16 @@ impl Record {
         self.encode(out, true);
     }
 
-    /// Appends the encoded record. Without `with_groups`, omits which shared subscriptions have chosen its messages,
-    /// because format 1 has no room for them.
-    pub fn encode(&self, out: &mut Vec<u8>, with_groups: bool) {
+    /// Appends the encoded record. Unless it `is_extended`, omits what format 1 has no room for: which shared
+    /// subscriptions have chosen its messages, and which retained messages are due.
+    pub fn encode(&self, out: &mut Vec<u8>, is_extended: bool) {
         let mut fields = Vec::new();
         let kind = match self {
             Self::Session(part) => {
-                let with_groups = with_groups && part.messages.iter().any(|entry| !entry.groups.is_empty());
-                part.encode_to(&mut fields, with_groups);
-                if with_groups { SESSION_WITH_GROUPS } else { SESSION }
+                let has_groups = part.messages.iter().any(|entry| !entry.groups.is_empty());
+                let is_extended = is_extended && (has_groups || !part.retained_due.is_empty());
+                part.encode_to(&mut fields, is_extended);
+                if is_extended { EXTENDED_SESSION } else { SESSION }
             }
             Self::Will { client, number, connection, will } => {
                 put_client(&mut fields, client);
@@ -258,7 +262,7 @@ impl Record {
         let (kind, fields) = (r.u8()?, r.prefixed()?);
         let mut r = Reader::new(fields);
         let record = match kind {
-            SESSION | SESSION_WITH_GROUPS => Self::Session(Box::new(SessionPart::decode(&mut r)?)),
+            SESSION | EXTENDED_SESSION => Self::Session(Box::new(SessionPart::decode(&mut r)?)),
             WILL => Self::Will {
                 client: client(&mut r)?,
                 number: r.varint()?,
@@ -289,7 +293,7 @@ impl Record {
 }
 
 impl SessionPart {
-    fn encode_to(&self, out: &mut Vec<u8>, with_groups: bool) {
+    fn encode_to(&self, out: &mut Vec<u8>, is_extended: bool) {
         put_client(out, &self.client);
         put_varint(out, self.number);
         out.push(u8::from(self.state.is_some()));
@@ -301,7 +305,7 @@ impl SessionPart {
         put_list(out, &self.messages, |out, entry| {
             put_varint(out, entry.seq);
             let unshared = if entry.groups == Groups::NONE { UNSHARED } else { 0 };
-            let shared = if with_groups && !entry.groups.is_empty() { SHARED } else { 0 };
+            let shared = if is_extended && !entry.groups.is_empty() { SHARED } else { 0 };
             // Without its mark, a QoS 2 job that is set aside would count as sent, and could go to no other member.
             let max = if shared == 0 && entry.groups.is_set_aside() { QoS::AtLeastOnce } else { QoS::ExactlyOnce };
             out.push(u8::from(entry.qos.min(max)) | unshared | shared | if entry.retain { RETAIN } else { 0 });
@@ -311,6 +315,12 @@ impl SessionPart {
             put_list(out, &entry.subscription_identifiers, |out, id| put_varint(out, u64::from(*id)));
             put_message(out, &entry.message);
         });
+        if is_extended && !self.retained_due.is_empty() {
+            put_list(out, &self.retained_due, |out, (index, after)| {
+                put_varint(out, *index as u64);
+                put_text(out, after.as_ref().map_or("", TopicName::as_str));
+            });
+        }
     }
 
     fn decode(r: &mut Reader) -> Result<Self, WireError> {
@@ -331,8 +341,15 @@ impl SessionPart {
                     groups,
                 })
             })?,
+            retained_due: if r.is_empty() { Vec::new() } else { list(r, retained_due)? },
         })
     }
+}
+
+fn retained_due(r: &mut Reader) -> Result<(usize, Option<TopicName>), WireError> {
+    let (index, after) = (number(r, "the index of a subscription")?, text(r, "topic")?);
+    let after = (!after.is_empty()).then(|| TopicName::new(after).map_err(|_| WireError::Text("topic")));
+    Ok((index, after.transpose()?))
 }
 
 impl SessionState {

@@ -34,7 +34,7 @@ impl<W: Write> Writer<W> {
         Ok(Self { blocks, block: vec![0; BLOCK_HEAD], totals: Totals::default(), is_extended: head.is_extended })
     }
 
-    /// Adds a record. Format 1 omits which shared subscriptions have chosen its messages.
+    /// Adds a record. Format 1 omits a part of a session, see [`Record::encode`].
     ///
     /// # Errors
     /// When the block can't be written.

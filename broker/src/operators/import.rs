@@ -203,6 +203,7 @@ impl Nodes {
             source,
             number,
             subscriptions: subscriptions.iter().map(|text| subscription_of(text)).collect::<Result<_, _>>()?,
+            retained_due: Vec::new(),
             messages: entries,
         })
     }

@@ -433,7 +433,7 @@ impl Source {
         })
     }
 
-    /// Writes the head. Chooses format 2 if queued messages may name shared subscriptions, and the receiver reads it.
+    /// Writes the head. Chooses format 2 if the sessions may need it, and the receiver reads it.
     fn begin_file<'a>(
         &self,
         parts: &'a mpsc::Sender<io::Result<Bytes>>,
@@ -445,7 +445,9 @@ impl Source {
         // sealed its data directory against release 0.3.0.
         let is_recording = self.host.log_format().sealed() >= metadata_store::LOG_FORMAT;
         let is_extended = head.is_extended
-            || self.may_extend && is_recording && (!elsewhere.is_empty() || sessions.has_chosen_sessions()?);
+            || self.may_extend
+                && is_recording
+                && (!elsewhere.is_empty() || sessions.has_chosen_sessions()? || sessions.has_retained_due()?);
         Writer::begin(Blocks::to(parts), &Head { is_extended, ..head.clone() }).map_err(failed)
     }
 

@@ -16,7 +16,7 @@ use crate::schema::inbox::{Holder, InboxRecord};
 use crate::schema::will::{self, WillRecord};
 use crate::schema::{released, subscription};
 use crate::seqs::Seqs;
-use crate::transfer::adoption::{self, Part, WillHandling};
+use crate::transfer::adoption::{self, Part, RetainedDue, WillHandling};
 use crate::transfer::import::Added;
 use base_kv_api::{ApplyCx, KvError, KvSpace};
 use base_types::{ClientKey, Message, SubscriptionFilter, SubscriptionOptions, WallMs};
@@ -163,8 +163,8 @@ impl State {
                 self.adopt_will(cx, will, options, space)?;
                 Adopted::default()
             }
-            (Part::Subscriptions(subscriptions), Some(adopted)) => {
-                self.adopt_subscriptions(cx, adopted.target, subscriptions, options, space)?;
+            (Part::Subscriptions(subscriptions, due), Some(adopted)) => {
+                self.adopt_subscriptions(cx, adopted.target, (subscriptions, due), options, space)?;
                 adopted
             }
             (Part::SharedEntries(id, entries), Some(adopted))
@@ -354,7 +354,7 @@ impl State {
         &mut self,
         cx: &ApplyCx,
         target: u64,
-        subscriptions: &[(SubscriptionFilter, SubscriptionOptions)],
+        (subscriptions, due): (&[(SubscriptionFilter, SubscriptionOptions)], &RetainedDue),
         AdoptOptions { authorizes, .. }: AdoptOptions,
         space: &mut dyn KvSpace,
     ) -> Result<(), KvError> {
@@ -366,11 +366,12 @@ impl State {
             return Ok(());
         }
         let mut has_gained = false;
-        for (filter, options) in subscriptions {
+        for (index, (filter, options)) in subscriptions.iter().enumerate() {
             let key = subscription::key(target, filter);
             if space.get(&key)?.is_none() {
                 has_gained = true;
-                space.put(&key, &subscription::encode(options));
+                let due = due.iter().find(|(of, _)| *of == index).map(|(_, after)| after.clone());
+                space.put(&key, &subscription::encode_with_due(options, &due));
                 inbox.subscriptions.add(filter);
                 self.ledger.stats.subscriptions.add(filter);
                 self.ledger.change_usage(&inbox.id.tenant, TenantUsage::NOTHING, TenantUsage::of_subscriptions(1));

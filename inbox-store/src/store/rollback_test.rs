@@ -46,8 +46,15 @@ async fn import(node: &Node, is_restored: bool) {
         will: None,
     };
     let (subscriptions, messages) = Default::default();
-    let session =
-        ImportedSession { inbox: inbox("c"), source: 9, number: 1, state: Some(state), subscriptions, messages };
+    let session = ImportedSession {
+        inbox: inbox("c"),
+        source: 9,
+        number: 1,
+        state: Some(state),
+        subscriptions,
+        retained_due: Vec::new(),
+        messages,
+    };
     node.store.import(session).await.unwrap();
 }
 

@@ -803,7 +803,15 @@ async fn an_imported_session_gets_the_number_of_its_range() {
     for (number, range) in (0..).zip([3, 6]) {
         let name = name_in(range, 0);
         let (subscriptions, messages, state) = (Vec::new(), Vec::new(), Some(state.clone()));
-        let session = ImportedSession { inbox: inbox(&name), source: 9, number, state, subscriptions, messages };
+        let session = ImportedSession {
+            inbox: inbox(&name),
+            source: 9,
+            number,
+            state,
+            subscriptions,
+            retained_due: Vec::new(),
+            messages,
+        };
         cluster.stores[1].import(session).await.unwrap();
         let attached = cluster.stores[1].attach(Attach { node: run(1), ..attach(&name, 100) }).await.unwrap();
         assert!(attached.session_present);

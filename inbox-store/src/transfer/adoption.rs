@@ -15,7 +15,7 @@ use crate::schema::will::WillRecord;
 use crate::schema::{KeyKind, all_below, assigned, body, cursor, entry, inbox, released, subscription, will};
 use base_kv_api::{KvError, KvRead, Visit};
 use base_types::wire::{Reader, WireError, put_prefixed, put_varint};
-use base_types::{ClientKey, PacketId, SubscriptionFilter, SubscriptionOptions, WallMs};
+use base_types::{ClientKey, PacketId, SubscriptionFilter, SubscriptionOptions, TopicName, WallMs};
 use bytes::{BufMut, Bytes};
 use bytestring::ByteString;
 use inbox_api::{PendingWill, QueueLimits, SessionVersion, WillSender, copy_number};
@@ -23,11 +23,16 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::ops::Range;
 
+type Subscriptions = Vec<(SubscriptionFilter, SubscriptionOptions)>;
+/// See [`crate::ImportedSession::retained_due`].
+pub(crate) type RetainedDue = Vec<(usize, Option<TopicName>)>;
+
 /// Part of the sessions that are imported from another cluster, small enough for one command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Part {
     Inbox(Box<Inbox>),
-    Subscriptions(Vec<(SubscriptionFilter, SubscriptionOptions)>),
+    /// Subscriptions, and those of them that still get retained messages. The latter require [`RESUMABLE_FORMAT`].
+    Subscriptions(Subscriptions, RetainedDue),
     /// Queued messages in order, each with its number.
     Entries(Vec<(u64, EntryHead, Bytes)>),
     /// Like [`Self::Entries`], for messages of shared subscriptions. They can be returned under the name of the client
@@ -96,6 +101,7 @@ const PAUSED_INBOX: u8 = 7;
 const OUTDATED_WILL: u8 = 8;
 const ARCHIVED_ENTRIES: u8 = 9;
 const SHARED_ENTRIES: u8 = 10;
+const DUE_SUBSCRIPTIONS: u8 = 11;
 
 // So are these, which precede the will of a session.
 const NO_WILL: u8 = 0;
@@ -106,7 +112,7 @@ const POSTPONED: u8 = 3;
 /// First format version of the Raft log with [`RESTORED_INBOX`].
 pub(crate) const RESTORED_FORMAT: u32 = 4;
 /// First format version of the Raft log with [`RESUMABLE_INBOX`], [`PAUSED_INBOX`], [`OUTDATED_WILL`],
-/// [`ARCHIVED_ENTRIES`] and [`SHARED_ENTRIES`].
+/// [`ARCHIVED_ENTRIES`], [`SHARED_ENTRIES`] and [`DUE_SUBSCRIPTIONS`].
 pub(crate) const RESUMABLE_FORMAT: u32 = 5;
 
 fn put_will(out: &mut impl BufMut, record: &WillRecord) {
@@ -160,6 +166,9 @@ impl Part {
                 entries.iter_mut().for_each(|(_, head, _)| head.groups = inbox_api::Groups::default());
                 Some(Cow::Owned(Self::Entries(entries)))
             }
+            Self::Subscriptions(all, due) if !due.is_empty() => {
+                Some(Cow::Owned(Self::Subscriptions(all.clone(), Vec::new())))
+            }
             _ => Some(Cow::Borrowed(self)),
         }
     }
@@ -195,12 +204,19 @@ impl Part {
                 });
                 inbox.will.iter().for_each(|will| put_will(out, will));
             }
-            Self::Subscriptions(subscriptions) => {
-                out.put_u8(SUBSCRIPTIONS);
+            Self::Subscriptions(subscriptions, due) => {
+                out.put_u8(if due.is_empty() { SUBSCRIPTIONS } else { DUE_SUBSCRIPTIONS });
                 put_varint(out, subscriptions.len() as u64);
                 for (filter, options) in subscriptions {
                     filter.encode_to(out);
                     options.encode_to(out);
+                }
+                if !due.is_empty() {
+                    put_varint(out, due.len() as u64);
+                }
+                for (index, after) in due {
+                    put_varint(out, *index as u64);
+                    subscription::put_due(out, &Some(after.clone()));
                 }
             }
             Self::Entries(entries) | Self::ArchivedEntries(entries) => {
@@ -245,9 +261,11 @@ impl Part {
                 },
                 r,
             )?),
-            SUBSCRIPTIONS => Self::Subscriptions(read_list(r, |r| {
-                Ok((SubscriptionFilter::decode(r)?, SubscriptionOptions::decode(r)?))
-            })?),
+            kind @ (SUBSCRIPTIONS | DUE_SUBSCRIPTIONS) => {
+                let all = read_list(r, |r| Ok((SubscriptionFilter::decode(r)?, SubscriptionOptions::decode(r)?)))?;
+                let due = |r: &mut Reader| Ok((read_u32(r, "an index")? as usize, subscription::read_after(r)?));
+                Self::Subscriptions(all, if kind == SUBSCRIPTIONS { Vec::new() } else { read_list(r, due)? })
+            }
             ENTRIES => Self::Entries(read_list(r, read_entry)?),
             SHARED_ENTRIES => Self::SharedEntries(inbox::decode_key(&r.prefixed()?)?, read_list(r, read_entry)?),
             ARCHIVED_ENTRIES => Self::ArchivedEntries(read_list(r, read_entry)?),
@@ -393,7 +411,7 @@ fn inbox_parts(
         loop {
             let (part, last) = read_subscriptions(keys, &from..&below.end)?;
             let Some(last) = last else { break };
-            if take(&within(key, &last), incarnation, Part::Subscriptions(part)) == Visit::Enough {
+            if take(&within(key, &last), incarnation, part) == Visit::Enough {
                 return Ok(Visit::Enough);
             }
             from = [&last[..], &[0]].concat();
@@ -438,20 +456,21 @@ fn without_taken_copies(
     Ok(left)
 }
 
-type Subscriptions = Vec<(SubscriptionFilter, SubscriptionOptions)>;
-
 /// Reads the next subscriptions, and returns them with the key of the last one.
-fn read_subscriptions(keys: &dyn KvRead, range: Range<&[u8]>) -> Result<(Subscriptions, Option<Vec<u8>>), KvError> {
-    let (mut part, mut last, mut failed) = (Vec::new(), None, None);
+fn read_subscriptions(keys: &dyn KvRead, range: Range<&[u8]>) -> Result<(Part, Option<Vec<u8>>), KvError> {
+    let (mut part, mut due, mut last, mut failed) = (Vec::new(), Vec::new(), None, None);
     keys.scan(range, &mut |key, value| {
-        match subscription::decode_key(key).and_then(|filter| Ok((filter, subscription::decode(value)?))) {
-            Ok(subscription) => part.push(subscription),
+        match subscription::decode_key(key).and_then(|filter| Ok((filter, subscription::decode_all(value)?))) {
+            Ok((filter, stored)) => {
+                due.extend(stored.due.map(|after| (part.len(), after)));
+                part.push((filter, stored.options));
+            }
             Err(error) => failed = Some(error),
         }
         last = Some(key.to_vec());
         if failed.is_some() || part.len() >= PART_MAX { Visit::Enough } else { Visit::More }
     })?;
-    failed.map_or(Ok((part, last)), |error| Err(corrupt("read a subscription")(error)))
+    failed.map_or(Ok((Part::Subscriptions(part, due), last)), |error| Err(corrupt("read a subscription")(error)))
 }
 
 /// Reads the next messages of a queue, each with its number.

@@ -28,7 +28,7 @@ impl ArchivedPart {
         let record = match &self.part {
             Part::Inbox(inbox) => inbox.will.as_ref()?,
             Part::Will { will, .. } => will,
-            Part::Subscriptions(_) | Part::Entries(_) | Part::SharedEntries(..) | Part::ArchivedEntries(_) => {
+            Part::Subscriptions(..) | Part::Entries(_) | Part::SharedEntries(..) | Part::ArchivedEntries(_) => {
                 return None;
             }
         };
@@ -40,7 +40,7 @@ impl ArchivedPart {
         match &mut self.part {
             Part::Inbox(inbox) => Some(&mut inbox.will.as_mut()?.will.message),
             Part::Will { will, .. } => Some(&mut will.will.message),
-            Part::Subscriptions(_) | Part::Entries(_) | Part::SharedEntries(..) | Part::ArchivedEntries(_) => None,
+            Part::Subscriptions(..) | Part::Entries(_) | Part::SharedEntries(..) | Part::ArchivedEntries(_) => None,
         }
     }
 
@@ -54,7 +54,7 @@ impl ArchivedPart {
         match &mut self.part {
             Part::Inbox(inbox) => inbox.will_handling = wanted,
             Part::Will { handling, .. } => *handling = wanted,
-            Part::Subscriptions(_) | Part::Entries(_) | Part::SharedEntries(..) | Part::ArchivedEntries(_) => {}
+            Part::Subscriptions(..) | Part::Entries(_) | Part::SharedEntries(..) | Part::ArchivedEntries(_) => {}
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Calls of the store that read all sessions at one moment, or add sessions and wills from elsewhere.
 
 use crate::range::{DueWill, SessionRange};
-use crate::schema::{KeyKind, ended, inbox};
+use crate::schema::{KeyKind, ended, inbox, subscription};
 use crate::state;
 use crate::store::InboxStore;
 use crate::streams::transfer;
@@ -72,6 +72,20 @@ impl SessionSnapshot<'_> {
             Ok(())
         })?;
         Ok(found || others.has_chosen_sessions()?)
+    }
+
+    /// Returns whether a subscription has not got all its retained messages yet.
+    ///
+    /// # Errors
+    /// When the stored keys can't be read.
+    pub fn has_retained_due(&self) -> Result<bool, KvError> {
+        let Some((_, keys, others)) = self.first else { return Ok(false) };
+        let (all, mut found) = (KeyKind::Subscription.all(), false);
+        state::each(keys, all.start.to_vec()..all.end.to_vec(), |_, value| {
+            found = found || subscription::decode_all(value)?.due.is_some();
+            Ok(())
+        })?;
+        Ok(found || others.has_retained_due()?)
     }
 
     /// Passes all sessions to `each` in parts, until it returns [`Visit::Enough`]. The parts of a session follow one

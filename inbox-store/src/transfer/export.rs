@@ -109,6 +109,7 @@ fn exported(place: &[u8], number: u64, part: Part) -> Result<Exported, WireError
         number,
         state: None,
         subscriptions: Vec::new(),
+        retained_due: Vec::new(),
         messages: Vec::new(),
     };
     let client = || inbox::decode_key(read_within(place).ok_or(WireError::Truncated)?.0);
@@ -134,7 +135,9 @@ fn exported(place: &[u8], number: u64, part: Part) -> Result<Exported, WireError
             };
             ImportedSession { state: Some(state), ..of(from.id) }
         }
-        Part::Subscriptions(subscriptions) => ImportedSession { subscriptions, ..of(client()?) },
+        Part::Subscriptions(subscriptions, retained_due) => {
+            ImportedSession { subscriptions, retained_due, ..of(client()?) }
+        }
         Part::Entries(entries) | Part::SharedEntries(_, entries) | Part::ArchivedEntries(entries) => {
             let entry = |(seq, head, message): (u64, EntryHead, Bytes)| -> Result<Entry, WireError> {
                 let message = Message { expires_at: head.expires_at, ..Message::decode(message)? };

@@ -10,7 +10,7 @@ use crate::schema::entry::EntryHead;
 use crate::schema::will::WillRecord;
 use crate::transfer::adoption::{self, Part, WillHandling};
 use base_kv_api::MutateError;
-use base_types::{Chain, ClientKey, PacketId, SubscriptionFilter, SubscriptionOptions, WallMs};
+use base_types::{Chain, ClientKey, PacketId, SubscriptionFilter, SubscriptionOptions, TopicName, WallMs};
 use bytes::{Bytes, BytesMut};
 use bytestring::ByteString;
 use inbox_api::{Entry, InboxError, InboxFuture, PendingWill, QueueLimits};
@@ -30,6 +30,9 @@ pub struct ImportedSession {
     pub state: Option<ImportedState>,
     /// Subscriptions with their options.
     pub subscriptions: Vec<(SubscriptionFilter, SubscriptionOptions)>,
+    /// Subscriptions whose retained messages are not all queued yet, in their order. Each has its index in
+    /// `subscriptions`, and the last topic that is queued.
+    pub retained_due: Vec<(usize, Option<TopicName>)>,
     /// Queued messages in order.
     pub messages: Vec<Entry>,
 }
@@ -87,7 +90,7 @@ pub struct Added {
 
 impl SessionRange {
     pub(crate) async fn import(&self, session: ImportedSession) -> Result<Option<Added>, InboxError> {
-        let ImportedSession { inbox, source, number, state, subscriptions, messages } = session;
+        let ImportedSession { inbox, source, number, state, subscriptions, retained_due, messages } = session;
         let state = state.map(|state| {
             let will = state.will.map(|it| WillRecord { id: inbox.clone(), due: it.due, will: it.will });
             // Otherwise each message covers the ones before it, once it is stored.
@@ -110,7 +113,11 @@ impl SessionRange {
                 will_handling: state.will_handling,
             }))
         });
-        let subscriptions = subscriptions.chunks(adoption::PART_MAX).map(|part| Part::Subscriptions(part.to_vec()));
+        let subscriptions = subscriptions.chunks(adoption::PART_MAX).enumerate().map(|(number, part)| {
+            let own = retained_due.iter().filter(|(index, _)| index / adoption::PART_MAX == number);
+            let own = own.map(|(index, after)| (index % adoption::PART_MAX, after.clone()));
+            Part::Subscriptions(part.to_vec(), own.collect())
+        });
         let may_name = self.range.may_write(adoption::RESUMABLE_FORMAT);
         let entries = entries(&messages).into_iter().map(|part| match part {
             Part::Entries(entries) if may_name && entries.iter().any(|(_, head, _)| !head.groups.is_empty()) => {

@@ -40,6 +40,7 @@ fn session() -> ImportedSession {
             will: None,
         }),
         subscriptions: vec![(SubscriptionFilter::parse(&"t/#".into()).unwrap(), SubscriptionOptions::default())],
+        retained_due: Vec::new(),
         messages: (8..12).map(entry).collect(),
     }
 }

@@ -294,7 +294,8 @@ mod tests {
         };
         let inbox = ClientKey { tenant: TenantId::default(), client: ClientId::new("device").unwrap() };
         let (state, subscriptions, messages) = (Some(state), Vec::new(), Vec::new());
-        let session = ImportedSession { inbox, source: 9, number: 1, state, subscriptions, messages };
+        let session =
+            ImportedSession { inbox, source: 9, number: 1, state, subscriptions, retained_due: Vec::new(), messages };
         cluster.members[0].node.inbox.import(session).await.unwrap();
         cluster.connect(0, persistent(Version::V5, "device")).await.subscribe("t", QoS::ExactlyOnce).await;
 

@@ -45,7 +45,7 @@ fn stored(DueWill { will, due }: DueWill) -> StoredWill {
 }
 
 fn session_part(session: ImportedSession) -> SessionPart {
-    let ImportedSession { inbox, number, state, subscriptions, messages, source: _ } = session;
+    let ImportedSession { inbox, number, state, subscriptions, retained_due, messages, source: _ } = session;
     let state = state.map(|state| SessionState {
         owner: state.owner,
         expiry_secs: state.expiry_secs,
@@ -57,12 +57,12 @@ fn session_part(session: ImportedSession) -> SessionPart {
         inbound: state.inbound,
         will: state.will.map(stored),
     });
-    SessionPart { client: inbox, number, state, subscriptions, messages }
+    SessionPart { client: inbox, number, state, subscriptions, retained_due, messages }
 }
 
 /// Converts a record of a backup into a session, or a part of one. `source` is the number of the restore.
 pub(super) fn session(part: SessionPart, source: u64) -> ImportedSession {
-    let SessionPart { client, number, state, subscriptions, messages } = part;
+    let SessionPart { client, number, state, subscriptions, retained_due, messages } = part;
     let state = state.map(|state| ImportedState {
         owner: state.owner,
         expiry_secs: state.expiry_secs,
@@ -79,5 +79,5 @@ pub(super) fn session(part: SessionPart, source: u64) -> ImportedSession {
         will_handling: WillHandling::Schedule,
         will: state.will.map(|StoredWill { will, due }| DueWill { will, due }),
     });
-    ImportedSession { inbox: client, source, number, state, subscriptions, messages }
+    ImportedSession { inbox: client, source, number, state, subscriptions, retained_due, messages }
 }

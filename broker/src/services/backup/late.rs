@@ -73,6 +73,7 @@ impl Late {
             number,
             state: None,
             subscriptions: Vec::new(),
+            retained_due: Vec::new(),
             messages,
         })))
     }
@@ -164,6 +165,7 @@ mod tests {
             number: 1,
             state: None,
             subscriptions: Vec::new(),
+            retained_due: Vec::new(),
             messages: Vec::new(),
         };
         let options = SubscriptionOptions { qos: QoS::ExactlyOnce, ..SubscriptionOptions::default() };

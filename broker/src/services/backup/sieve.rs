@@ -85,7 +85,8 @@ mod tests {
         sieve.deletions.insert(TenantId::default(), deletion);
         [OLD, COUNT].map(|number| {
             let client = ClientKey { tenant: TenantId::default(), client: ClientId::new("device").unwrap() };
-            let part = SessionPart { client, number, state: None, subscriptions: Vec::new(), messages: Vec::new() };
+            let (subscriptions, retained_due, messages) = Default::default();
+            let part = SessionPart { client, number, state: None, subscriptions, retained_due, messages };
             sieve.passes(&mut Record::Session(Box::new(part)))
         })
     }

@@ -33,6 +33,9 @@ impl Sorted {
                     // The store needs all parts of a session in one call, so that it can repeat them in order.
                     match sorted.sessions.last_mut().filter(|last| last.number == next.number && next.state.is_none()) {
                         Some(last) => {
+                            let moved =
+                                |(index, after): (usize, _)| (index.saturating_add(last.subscriptions.len()), after);
+                            last.retained_due.extend(next.retained_due.into_iter().map(moved));
                             last.subscriptions.extend(next.subscriptions);
                             last.messages.extend(next.messages);
                         }
