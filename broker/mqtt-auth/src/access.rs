@@ -413,8 +413,14 @@ impl Access {
         {
             return Decision::Refuse(Refusal::TooManyFailures);
         }
+        // Such a refusal tells nothing about a user or a password.
+        if matches!(decision, Decision::Refuse(Refusal::Invalid(_))) && self.refuses_token(info, first).await {
+            return decision;
+        }
         match (&guess, &decision) {
             (Some(guess), Decision::Refuse(Refusal::BadCredentials)) => self.count(guess, guess.context),
+            // Unknown names get this refusal, and must be locked out like known ones.
+            (Some(guess), Decision::Refuse(Refusal::Invalid(_))) => self.count_unproven(guess),
             // A login as another user does not prove the name in CONNECT, and neither does a token. The client could
             // get more guesses for any user with each new client id.
             (Some(guess), Decision::Accept(grant, accepted)) if !self.was_signed(accepted) => {
@@ -449,6 +455,17 @@ impl Access {
     async fn is_signed(&self, info: &ConnectInfo, first: usize) -> bool {
         for (_, provider) in self.providers.iter().skip(first).filter(|(_, provider)| provider.checks_signatures()) {
             if matches!(provider.login(info).await, Answer::Accept(_)) {
+                return true;
+            }
+        }
+        false
+    }
+
+    /// Returns whether a client's token is refused before any provider has checked its password.
+    async fn refuses_token(&self, info: &ConnectInfo, first: usize) -> bool {
+        let before = self.providers.iter().skip(first).take_while(|(name, _)| !has_accounts(name));
+        for (_, provider) in before.filter(|(_, provider)| provider.checks_signatures()) {
+            if matches!(provider.login(info).await, Answer::Refuse(_)) {
                 return true;
             }
         }
@@ -591,7 +608,7 @@ impl Access {
         let mut context = self.generation_of_all();
         // The password may be wrong only for this certificate, or, with a service, for this client ID.
         let has_service = self.providers.iter().any(|(name, _)| name == HttpService::NAME);
-        if certifier.is_some() || has_service {
+        if certifier.is_some() || first > 0 || has_service {
             context ^= self.fingerprints.of(&info.client_id, info.certificate.as_deref().unwrap_or_default()).short();
         }
         // The users of a service change without notice.

@@ -1027,6 +1027,45 @@ async fn a_login_by_certificate_gains_no_guesses_for_the_username_in_connect() {
 }
 
 #[tokio::test]
+async fn unknown_names_are_locked_out_like_known_ones_whatever_the_reason_of_the_refusal() {
+    let mut files = Files::new(&[("ann", "a")], None);
+    files.config.providers.insert(0, ProviderSpec { name: "certificate".into(), options: json!({}) });
+    let access = files.open();
+    for name in ["ann", "nobody"] {
+        for guess in GUESSES {
+            let refusal = login(&access, &connect(Some(name), guess, THERE)).await.unwrap_err();
+            assert_eq!(refusal.reason_code(), Refusal::BadCredentials.reason_code(), "{name}");
+        }
+        assert_eq!(login(&access, &connect(Some(name), "x", THERE)).await, Err(Refusal::TooManyFailures), "{name}");
+    }
+}
+
+#[tokio::test]
+async fn a_refused_token_neither_waits_for_a_password_check_nor_counts_as_a_guess() {
+    struct Expired;
+
+    #[async_trait]
+    impl Provider for Expired {
+        async fn login(&self, _: &ConnectInfo) -> Answer {
+            Answer::Refuse(Refusal::Invalid("expired"))
+        }
+
+        async fn delay_refusal(&self, _: &ConnectInfo) -> Result<(), Refusal> {
+            Err(Refusal::Busy)
+        }
+
+        fn checks_signatures(&self) -> bool {
+            true
+        }
+    }
+
+    let access = Files::new(&[("ann", "a")], None).open().with_providers([Arc::new(Expired) as Arc<dyn Provider>]);
+    for token in GUESSES.into_iter().chain(["10"]) {
+        assert_eq!(login(&access, &connect(Some("device"), token, THERE)).await, Err(Refusal::Invalid("expired")));
+    }
+}
+
+#[tokio::test]
 async fn a_service_that_names_another_user_exempts_only_the_same_credentials_from_a_lockout() {
     struct Service;
 
