@@ -161,7 +161,7 @@ async fn only_a_final_refusal_drops_a_message() {
 #[tokio::test(start_paused = true)]
 async fn withdrawn_access_drops_no_message() {
     let (rig, denial) = (Rig::connected(Version::V5, ALL).await, Reaction::Disconnect(ReasonCode::NotAuthorized));
-    let mut first = [Reaction::Close, denial.clone()].into_iter();
+    let mut first = [Reaction::Close].into_iter().chain(vec![denial.clone(); 9]);
     rig.remote.react(move |_| first.next().unwrap_or(Reaction::Accept));
     let mut wanted = rig.publish_numbers("a", 1);
     rig.drain().await;

@@ -4,7 +4,7 @@
 //! broker. After a failure, the affected messages are resent one at a time, before any new one.
 
 use crate::pace::{Pace, WINDOW_MAX};
-use crate::suspects::{Blame, Precedents, Trial, size};
+use crate::suspects::{Blame, Precedents, STRIKES_MAX, Trial, size};
 use base_types::{PacketId, QoS, TopicName};
 use mqtt_codec::Publish;
 use std::collections::{HashSet, VecDeque};
@@ -39,8 +39,8 @@ pub(crate) struct Entry {
     received: Instant,
     state: State,
     is_retry: bool,
-    /// Whether the message has failed with [`Blame::MessageOrAccess`] while it was sent alone.
-    was_denied: bool,
+    /// Number of failures with [`Blame::MessageOrAccess`] while the message was sent alone.
+    denials: u32,
     /// Number of failures as a control.
     failures: u32,
     /// Whether this is a copy of a finished message, which only serves as a control.
@@ -62,7 +62,7 @@ impl Entry {
             received,
             state: State::Waiting,
             is_retry: false,
-            was_denied: false,
+            denials: 0,
             failures: 0,
             is_spare: false,
         }
@@ -363,7 +363,8 @@ impl Outbox {
             && match blame {
                 Blame::Message => true,
                 Blame::MessageOrAccess => {
-                    self.precedents.cover(&entry.message) || std::mem::replace(&mut entry.was_denied, true)
+                    entry.denials += 1;
+                    self.precedents.cover(&entry.message) || entry.denials >= STRIKES_MAX
                 }
                 Blame::Unclear => self.precedents.cover(&entry.message) || at == 0 && self.trial.suspect_failed(),
                 Blame::Broker => false,

@@ -15,7 +15,7 @@ use std::collections::HashMap;
 const FAILURES_BEFORE_CONTROL: u32 = 2;
 /// Number of failures of the suspect after which any message may be a control, even at the cost of the order.
 const FAILURES_BEFORE_ANY_CONTROL: u32 = 16;
-const STRIKES_MAX: u32 = 10;
+pub(crate) const STRIKES_MAX: u32 = 10;
 /// Maximum number of topics whose refused messages are remembered.
 const PRECEDENTS_MAX: usize = 1000;
 
@@ -24,7 +24,7 @@ const PRECEDENTS_MAX: usize = 1000;
 pub(crate) enum Blame {
     /// The broker will never accept the message.
     Message,
-    /// The broker denies the message, or has withdrawn the access of the connection. Only the former happens again.
+    /// The broker denies the message, or has withdrawn the access of the connection. Only the former keeps happening.
     MessageOrAccess,
     /// The broker throttles, or it or the network has trouble that may pass.
     Broker,
