@@ -205,6 +205,10 @@ impl TenantArgs {
 fn creation(name: &str, values: &[(String, String)], existing: &[Tenant]) -> Option<String> {
     let names = || existing.iter().map(|tenant| tenant.name.as_str());
     let hint = nearest(name, names()).map(|near| {
+        // The name may be that of a deleted tenant, which stays enabled without this key.
+        if values.iter().any(|(key, _)| key.eq_ignore_ascii_case("Enabled")) {
+            return format!("; if you meant {near:?}, run `hermod tenant set {} Enabled=false`", shell(name));
+        }
         let keys: String = values.iter().map(|(key, _)| format!(" {key}")).collect();
         format!("; if you meant {near:?}, undo this with `hermod tenant unset {}{keys}`", shell(name))
     });
@@ -223,6 +227,8 @@ mod tests {
     fn a_new_tenant_is_reported_with_a_similar_name() {
         let existing = ["default", "acme"].map(|name| Tenant { name: name.to_owned(), ..Tenant::default() });
         let note = |name| creation(name, &[("MaxBans".to_owned(), "1".to_owned())], &existing);
+        let enabled = creation("acem", &[("Enabled".to_owned(), "true".to_owned())], &existing).unwrap();
+        assert!(enabled.ends_with("`hermod tenant set acem Enabled=false`"), "{enabled}");
         assert_eq!(note("acme"), None);
         assert_eq!(note("globex").unwrap(), "created the tenant \"globex\"");
         for slip in ["acem", "Acme"] {
