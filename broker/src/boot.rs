@@ -191,7 +191,7 @@ pub(crate) async fn start(
     let reloader = Reloader { inputs, loaded, access, cluster, certificates, node: Arc::clone(&node), operators, logs };
     base_task::service("changed files", &stop, reloader.run(hangup, stop.clone()));
     Ok(Running {
-        declared: Some(Declared::new(streams, config)),
+        declared: Some(Declared::new(streams, config.streams.0.clone())),
         bridges,
         resuming: (!in_cluster).then_some((stores.inbox, stores.events)),
         ready,

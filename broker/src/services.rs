@@ -33,6 +33,7 @@ pub(crate) use backup::presume_restore;
 use bans::Bans;
 use base_kv::Host;
 use base_task::service;
+use base_types::TenantId;
 use bridges::Bridges;
 use drain::Drain;
 use hermod_data_path::delivery::node::Node;
@@ -145,5 +146,13 @@ impl Services {
             tenants,
             tokens,
         }
+    }
+
+    /// Creates the declared streams of a tenant that was just enabled, and subscribes for its bridges, so that they get
+    /// its first message. The services go on with what fails here.
+    pub(crate) async fn prepare_tenant(&self, tenant: &TenantId) {
+        let own = self.declared.0.iter().filter(|stream| stream.tenant == *tenant).cloned().collect();
+        streams::declared::Declared::new(self.streams.clone(), own).try_all().await;
+        self.bridges.subscribe_unattended().await;
     }
 }

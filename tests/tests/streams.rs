@@ -701,6 +701,35 @@ fn the_configuration_creates_the_stream_of_a_deleted_tenant_only_when_it_is_enab
 }
 
 #[test]
+fn the_declared_stream_and_the_bridge_of_a_deleted_tenant_get_the_first_message_of_its_successor() -> io::Result<()> {
+    let bridge = format!(
+        "{{tenant: acme, remote: {{url: 'mqtt://127.0.0.1:{}'}}, topics: [{{topic: a}}]}}",
+        hermod_tests::free_port()?
+    );
+    let top = format!("streams: {{acme/t: {{topics: a, maxSize: 1MB}}}}\nbridges: {{far: {bridge}}}\n");
+    let node = Node::start(NodeSetup { top, ..NodeSetup::default() })?;
+    let figure = |command, path| -> io::Result<Option<u64>> {
+        Ok(serde_json::from_str::<Value>(&run(&node, command)?)?.pointer(path).and_then(Value::as_u64))
+    };
+    for round in 0..2 {
+        let message = r#"{"topic": "a", "payload": "x", "qos": 1}"#;
+        assert_eq!(
+            node.ask("POST /api/v1/publish?tenant=acme", &[("Content-Type", "application/json")], message)?.0,
+            200
+        );
+        assert_eq!(figure("stream show t --tenant acme --json", "/messages")?, Some(1));
+        wait_until("the bridge has the message", LIMIT, || Ok(figure("bridges --json", "/0/messages")? == Some(1)))?;
+        run(&node, &format!("backup create {round}.backup --tenant acme"))?;
+        run(&node, "tenant delete acme --yes")?;
+        wait_until("the queue is gone", LIMIT, || Ok(figure("bridges --json", "/0/messages")? == Some(0)))?;
+        run(&node, "tenant set acme Enabled=new")?;
+    }
+    run(&node, "restore 1.backup --tenant acme")?;
+    assert_eq!(figure("stream show t --tenant acme --json", "/messages")?, Some(1), "the empty stream gives way");
+    Ok(())
+}
+
+#[test]
 fn one_bad_message_costs_one_message_and_commands_say_what_they_discard() -> io::Result<()> {
     let node = node()?;
     let mut device = Client::connect(node.mqtt(), &clean("meter"))?;

@@ -26,6 +26,8 @@ use tokio::time::{Instant, timeout};
 const LABELLED_MAX: usize = 100;
 /// Number of sessions or retained messages that are deleted together.
 const AT_ONCE: usize = 1024;
+/// Time for which enabling a tenant waits for its declared streams and its bridges.
+const PREPARES_WITHIN: Duration = Duration::from_secs(3);
 /// Time after which a step of a deletion ends, although data is left. The next request continues.
 const STEP_WITHIN: Duration = Duration::from_secs(3);
 
@@ -127,7 +129,13 @@ impl Nodes {
         if let Some(quota) = self.services.tenants.quota_after(&id, &changes) {
             self.services.streams.check_quotas(|tenant| (*tenant == id).then_some(quota))?;
         }
+        let is_enabled = || self.node.tenants.settings(&id).enabled;
+        let was_enabled = is_enabled();
         self.services.tenants.change(editor, &id, changes, Box::pin(self.data_of(&id))).await?;
+        if !was_enabled && is_enabled() {
+            // The change itself needs no quorum, and must not fail for the lack of one.
+            drop(timeout(PREPARES_WITHIN, Box::pin(self.services.prepare_tenant(&id))).await);
+        }
         // A tenant without data is forgotten with its last setting.
         Ok(self.describe(&self.node.tenants.find(&id)))
     }

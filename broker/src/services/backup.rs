@@ -58,6 +58,7 @@ use management::ask;
 use management::model::{Backup, BackupOptions};
 use metadata_store::Store;
 use mqtt_auth::{PasswordError, random_password};
+use node_config::DeclaredStreams;
 use pace::Pace;
 pub(crate) use restore::presume_restore;
 pub(super) use restore::waiting_bridges;
@@ -108,6 +109,8 @@ pub(crate) struct Backups {
     turn: Arc<Mutex<()>>,
     exports: Arc<Exports>,
     streams: StreamService,
+    /// Streams in the configuration of this node.
+    declared: DeclaredStreams,
 }
 
 impl Backups {
@@ -123,6 +126,7 @@ impl Backups {
             turn: Arc::default(),
             exports: Arc::default(),
             streams: StreamService::new(parts.node, parts.membership).with_tables(&parts.metadata.store),
+            declared: parts.loaded.config.streams.clone(),
         }
     }
 

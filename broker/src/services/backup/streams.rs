@@ -132,9 +132,11 @@ impl Backups {
             }
             return Ok(earlier.clone());
         }
-        // The configuration of a new cluster creates its streams before the restore begins.
-        let is_unused = |StreamView { stream, messages, .. }: &StreamView| {
-            !comes_from(backup, stream) && (stream.stage == Stage::Restoring || is_whole && *messages == 0)
+        // The configuration creates its streams before the restore of a cluster or a tenant begins.
+        let is_unused = |StreamView { stream, messages, groups, .. }: &StreamView| {
+            let is_declared = self.declared.0.iter().any(|it| (&it.tenant, &it.name) == (&stream.tenant, &stream.name));
+            let is_empty = *messages == 0 && (is_whole || is_declared && groups.is_empty());
+            !comes_from(backup, stream) && (stream.stage == Stage::Restoring || is_empty)
         };
         let Some(free) = candidates.iter().find(|stream| found(stream).is_none_or(is_unused)) else {
             let [own, beside] = candidates.map(|stream| stream.name);

@@ -64,7 +64,11 @@ impl Queue {
 
     pub(super) fn look(&self) {
         let mut seen = self.seen.lock();
-        let Ok(Some(view)) = self.node.inbox.view(&self.session, 0, 0) else { return };
+        let view = match self.node.inbox.view(&self.session, 0, 0) {
+            Ok(Some(view)) => view,
+            Ok(None) => return *seen = Seen::default(),
+            Err(_) => return,
+        };
         let (incarnation, first) = (view.summary.version.incarnation, view.first);
         if seen.incarnation != incarnation {
             *seen = Seen { incarnation, ..Seen::default() };

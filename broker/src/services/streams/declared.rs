@@ -9,7 +9,8 @@ use hermod_data_path::delivery::confirmation::BOUND;
 use management::words::size;
 use management::{AskError, Condition};
 use node_config::{DeclaredStream, NodeConfig, override_setting};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
 use std::time::Duration;
 use stream_api::Settings;
 use tokio::time::{Instant, sleep};
@@ -20,12 +21,14 @@ const START_WAIT: Duration = Duration::from_secs(15);
 /// Time between two attempts to create a stream that was refused.
 const RETRY_EVERY: Duration = Duration::from_secs(5);
 
-/// Streams of the configuration, which this node creates once in each cluster that it belongs to.
+/// Streams of the configuration, which this node creates once for each cluster and tenant.
 pub(crate) struct Declared {
     service: StreamService,
     all: Vec<DeclaredStream>,
     /// Lineage of the cluster to which `pending` refers.
     cluster: Option<u64>,
+    /// Deletions of tenants to which `pending` refers.
+    deletions: Arc<HashMap<TenantId, BTreeMap<u64, u64>>>,
     /// Streams that this node has not found or created yet, each with the cause for which the last attempt has failed.
     pending: Vec<(DeclaredStream, Option<AskError>)>,
     /// Cause of the current alarm.
@@ -37,22 +40,21 @@ fn shown(DeclaredStream { tenant, name, .. }: &DeclaredStream) -> String {
 }
 
 impl Declared {
-    pub(crate) fn new(service: StreamService, config: &NodeConfig) -> Self {
-        Self {
-            service,
-            all: config.streams.0.clone(),
-            cluster: None,
-            pending: config.streams.0.iter().map(|stream| (stream.clone(), None)).collect(),
-            reported: None,
-        }
+    pub(crate) fn new(service: StreamService, all: Vec<DeclaredStream>) -> Self {
+        let (deletions, pending) = (Arc::default(), all.iter().map(|stream| (stream.clone(), None)).collect());
+        Self { service, all, cluster: None, deletions, pending, reported: None }
     }
 
-    /// Begins again if this node has joined another cluster, because its empty streams stay behind.
-    fn follow_cluster(&mut self) {
-        let Some(now) = self.service.node.dist.lineage().map(|group| group.lineage) else { return };
-        if self.cluster.replace(now).is_some_and(|before| before != now) {
-            self.pending = self.all.iter().map(|stream| (stream.clone(), None)).collect();
-        }
+    /// Begins again with the streams that are gone, because this node has joined another cluster, or their tenant was
+    /// deleted.
+    fn notice_losses(&mut self) {
+        let node = &self.service.node;
+        let cluster = node.dist.lineage().map(|group| group.lineage);
+        let has_moved = cluster.is_some_and(|now| self.cluster.replace(now).is_some_and(|before| before != now));
+        let before = std::mem::replace(&mut self.deletions, node.tenants.deleted.load_full());
+        let is_lost = |it: &DeclaredStream| has_moved || before.get(&it.tenant) != self.deletions.get(&it.tenant);
+        self.pending.retain(|(stream, _)| !is_lost(stream));
+        self.pending.extend(self.all.iter().filter(|it| is_lost(it)).map(|stream| (stream.clone(), None)));
     }
 
     /// The streams of a disabled tenant wait until it is enabled, because the tenant may have been deleted.
@@ -93,8 +95,9 @@ impl Declared {
         std::future::pending().await
     }
 
-    async fn try_all(&mut self) {
-        self.follow_cluster();
+    /// Makes one attempt to create each wanted stream.
+    pub(crate) async fn try_all(&mut self) {
+        self.notice_losses();
         // If the store fails for one stream, it would for the others.
         let mut failure = None;
         for (stream, _) in std::mem::take(&mut self.pending) {
