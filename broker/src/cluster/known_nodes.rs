@@ -12,6 +12,7 @@ use super::landscape::evicted;
 use super::names::{Described, Names};
 use arc_swap::ArcSwap;
 use base_cluster::{Facts, MemberState, Members};
+use base_kv_api::balance::REGION;
 use base_rpc::Rpc;
 use base_types::{Incarnation, NodeId, NodeRun};
 use base64ct::{Base64, Encoding};
@@ -34,6 +35,7 @@ const MAGIC: &str = "hermod-nodes 1";
 const NODES_MAX: usize = 4096;
 /// Optional words at the end of a node's line. Release 0.3.0 ignores them.
 const NAME: &str = "name=";
+const IN_REGION: &str = "region=";
 const LAYOUT: &str = "listeners=";
 const UNANSWERED: &str = "unanswered";
 const SHARES_NAME: &str = "shares-name";
@@ -48,6 +50,8 @@ pub(crate) struct KnownNode {
     pub(crate) last_seen: LastSeen,
     /// Value of the node's `clusterConfig.name`.
     pub(crate) name: Option<String>,
+    /// The node's region label. Nodes of different regions may have the same name.
+    pub(crate) region: Option<String>,
     /// Whether the node has run beside another one with its name, which then does not show that it was replaced.
     pub(crate) shares_name: bool,
     /// Whether a new node has appeared at its address. An existing node there proves nothing, because container
@@ -210,13 +214,14 @@ fn updated(
             MemberState::Dead(_) => LastSeen::Met,
         };
         let has_answered = member.rpc == Some(true) || known.is_some_and(|known| known.has_answered);
-        let (run, name) = (member.run, describe(member.run.node).name);
+        let (run, Described { name, mut labels }) = (member.run, describe(member.run.node));
+        let region = labels.remove(REGION);
         let shares_name = has_namesake(run.node) || known.is_some_and(|it| it.shares_name && it.name == name);
         let layout = known.map(|known| known.layout.clone()).unwrap_or_default();
         let has_successor = known.is_some_and(|it| it.has_successor && it.run == run);
         nodes.insert(
             run.node,
-            KnownNode { run, addr, last_seen, name, shares_name, has_successor, has_answered, layout },
+            KnownNode { run, addr, last_seen, name, region, shares_name, has_successor, has_answered, layout },
         );
     }
     let nowhere = SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0));
@@ -228,6 +233,7 @@ fn updated(
             addr: nowhere,
             last_seen: LastSeen::Gone,
             name: None,
+            region: None,
             shares_name: false,
             has_successor: false,
             has_answered: false,
@@ -277,6 +283,9 @@ fn print<'a>(nodes: impl Iterator<Item = &'a KnownNode>) -> String {
         for word in words.into_iter().flatten() {
             line.extend([" ", word]);
         }
+        if let Some(region) = &node.region {
+            line.extend([" ", IN_REGION, &Base64::encode_string(region.as_bytes())]);
+        }
         if let Some(json) = serde_json::to_vec(&node.layout).ok().filter(|_| node.layout != Layout::default()) {
             line.extend([" ", LAYOUT, &Base64::encode_string(&json)]);
         }
@@ -298,11 +307,15 @@ fn parse(text: &str) -> Option<KnownNodes> {
         let state = words.next()?;
         let last_seen = LastSeen::ALL.into_iter().find(|(_, known)| *known == state)?.0;
         let name = words.clone().find_map(|word| word.strip_prefix(NAME)).map(str::to_owned);
-        let json = words.clone().find_map(|word| Base64::decode_vec(word.strip_prefix(LAYOUT)?).ok());
-        let layout = json.and_then(|json| serde_json::from_slice(&json).ok()).unwrap_or_default();
+        let decoded = |key| words.clone().find_map(|word| Base64::decode_vec(word.strip_prefix(key)?).ok());
+        let region = decoded(IN_REGION).and_then(|region| String::from_utf8(region).ok());
+        let layout = decoded(LAYOUT).and_then(|json| serde_json::from_slice(&json).ok()).unwrap_or_default();
         let shares_name = words.clone().any(|word| word == SHARES_NAME);
         let (run, has_answered) = (NodeRun { node, incarnation }, words.all(|word| word != UNANSWERED));
-        Some((node, KnownNode { run, addr, last_seen, name, shares_name, has_successor: false, has_answered, layout }))
+        Some((
+            node,
+            KnownNode { run, addr, last_seen, name, region, shares_name, has_successor: false, has_answered, layout },
+        ))
     };
     lines.map(node).collect()
 }
@@ -418,6 +431,18 @@ mod tests {
         assert!(updated(&nodes, &met, &[], |_| Described::default())[&NodeId(2)].has_answered);
         let released = parse("hermod-nodes 1\n0000000000000002 3 10.0.0.2:8899 met\n").unwrap();
         assert_eq!(released[&NodeId(2)], KnownNode { name: None, ..nodes[&NodeId(2)].clone() });
+    }
+
+    #[test]
+    fn a_restarted_node_tells_a_missing_node_from_its_namesake_in_another_region() {
+        let dir = tempfile::tempdir().unwrap();
+        let met = members(&[(1, 1, MemberState::Alive), (2, 2, MemberState::Alive)]);
+        let named =
+            |region: &str| Described { name: Some("n".into()), labels: [(REGION.into(), region.into())].into() };
+        write(dir.path(), &updated(&KnownNodes::new(), &met, &[], |_| named("far east"))).unwrap();
+        let missing =
+            Names::remembered(&KnownNodesFile::open(dir.path()).nodes().all()).of(NodeId(2), &Facts::default());
+        assert_eq!(["far east", "west"].map(|region| missing.is_namesake_of(&named(region))), [true, false]);
     }
 
     #[test]

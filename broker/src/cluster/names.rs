@@ -62,9 +62,12 @@ impl Described {
 pub(crate) struct Names(Mutex<BTreeMap<NodeId, Described>>);
 
 impl Names {
-    /// Returns the names that this node knew before its restart.
+    /// Returns the names and regions that this node knew before its restart.
     pub(crate) fn remembered(nodes: &KnownNodes) -> Self {
-        let named = nodes.iter().map(|(id, node)| (*id, Described { name: node.name.clone(), ..Described::default() }));
+        let named = nodes.iter().map(|(id, node)| {
+            let labels = node.region.iter().map(|region| (REGION.to_owned(), region.clone())).collect();
+            (*id, Described { name: node.name.clone(), labels })
+        });
         Self(Mutex::new(named.collect()))
     }
 

@@ -156,6 +156,7 @@ mod tests {
                 addr: ([127, 0, 0, 1], 1).into(),
                 last_seen: LastSeen::Met,
                 name: None,
+                region: None,
                 shares_name,
                 has_successor: false,
                 has_answered: true,
