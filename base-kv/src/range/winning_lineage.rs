@@ -92,6 +92,9 @@ impl Replica {
                 ),
             });
         }
+        if let Some(winner) = self.winner.get() {
+            return Some(format!("this node is joining another cluster, whose range {winner} replaces {}", self.range));
+        }
         let winner = self.winning_lineage()?;
         Some(format!(
             "another cluster has its own data for this range, {winner}, so {} stores nothing new until the data of one cluster is set aside: run \
