@@ -83,7 +83,7 @@ impl<'a> Hierarchy<'a> {
 
 /// Returns whether a CA with the right name has signed a certificate. If the signature can't be verified, the key
 /// identifiers decide, or else the name alone.
-fn has_signed(issuer: &X509Certificate<'_>, certificate: &X509Certificate<'_>) -> bool {
+pub(crate) fn has_signed(issuer: &X509Certificate<'_>, certificate: &X509Certificate<'_>) -> bool {
     let key = issuer.public_key();
     match Signature::of(&certificate.verify_signature(Some(key)), &certificate.signature_algorithm, key) {
         Signature::Valid => true,

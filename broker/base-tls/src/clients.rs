@@ -1,6 +1,6 @@
 //! Checks client certificates as OpenSSL does, where rustls is stricter or more lenient.
 
-use crate::authorities::Hierarchy;
+use crate::authorities::{Hierarchy, has_signed};
 use crate::legacy::{Version1, check_validity, parse};
 use crate::limits::{Limits, ValidAt, parse_trusted};
 use crate::revocation::{ListExpiry, RevocationLists, Role};
@@ -150,6 +150,17 @@ impl TrustedClients {
         let mut chain = [certificate].into_iter().chain(intermediates).filter_map(|der| parse(der));
         chain.any(|it| self.withdrawn.contains(it.issuer().as_raw()) || self.lists.mention(&it))
             && !self.still_trusts(certificate, intermediates, now)
+    }
+
+    /// Returns whether a chain names some of the [`Self::known_authorities`] as issuers, but has the signature of none.
+    /// It then comes from another CA with the same name.
+    #[must_use]
+    pub fn is_of_namesake(&self, chain: &[CertificateDer<'_>]) -> bool {
+        let chain: Vec<_> = chain.iter().filter_map(|der| parse(der)).collect();
+        let known: Vec<_> = self.known_authorities().filter_map(|der| parse(der)).collect();
+        let pairs = known.iter().flat_map(|issuer| chain.iter().map(move |it| (issuer, it)));
+        let mut named = pairs.filter(|(issuer, it)| issuer.subject().as_raw() == it.issuer().as_raw()).peekable();
+        named.peek().is_some() && !named.any(|(issuer, it)| has_signed(issuer, it))
     }
 
     /// Returns whether a chain is valid, apart from the expiry of its certificates since the handshake.

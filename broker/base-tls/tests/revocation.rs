@@ -341,6 +341,15 @@ fn removing_a_ca_withdraws_its_clients_even_after_further_reloads() {
 }
 
 #[test]
+fn a_removed_ca_is_told_from_another_one_with_its_name() {
+    let ([root, factory, device], [.., of_namesake]) = (root_factory_and_device(), root_factory_and_device());
+    let mut current = verifier(&[&root], &[]);
+    current.replace(&verifier(&[&factory], &[]));
+    let stranger = Party::new("stranger", 9, Kind::Authority, None);
+    assert_eq!([device, of_namesake, stranger].map(|it| current.is_of_namesake(&[it.der])), [false, true, false]);
+}
+
+#[test]
 fn replacing_a_root_with_a_narrower_one_withdraws_the_clients_of_the_trusted_cas_below_it() {
     let [root, factory, device] = root_factory_and_device();
     let narrower = Party::with("root", 4, Kind::Authority, None, |params, key| {

@@ -69,7 +69,7 @@ impl<'a> StoredChain<'a> {
 
     fn is_withdrawn(&self) -> bool {
         let Some((own, sent)) = self.chain.split_first() else { return false };
-        self.verifiers.iter().any(|it| it.has_withdrawn(own, sent, UnixTime::now()))
+        self.verifiers.iter().any(|it| it.has_withdrawn(own, sent, UnixTime::now()) && !it.is_of_namesake(&self.chain))
     }
 
     fn is_trusted(&self) -> bool {
