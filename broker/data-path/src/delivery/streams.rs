@@ -160,7 +160,8 @@ impl Node {
             if range.is_some() && !streams.definitions(range).await?.is_empty() {
                 return Ok(());
             }
-            let catalog = streams.catalog(None, false).await;
+            // Revisions begin anew once a deletion is forgotten, so a lagging replica's definition can seem the latest.
+            let catalog = streams.catalog(None, true).await;
             let is_due = !catalog.unfinished.is_empty() && self.recoveries_stand(&recovered).await;
             if is_due { streams.complete(&catalog).await } else { Ok(()) }
         };
