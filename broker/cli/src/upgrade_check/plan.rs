@@ -188,6 +188,7 @@ fn notes(status: &ClusterStatus, live: &[&NodeStatus], next: &NodeStatus, progra
             name(next)
         ));
     }
+    notes.extend(next.member.stop_refuses.iter().map(|why| format!("without node {}, {why}", name(next))));
     let is_last = live.iter().all(|node| node.version == program || node.member.id == next.member.id);
     let switches = live.iter().any(|node| node.log_format.is_none_or(|format| format < NEWEST_LOG_FORMAT));
     if switches && is_last {
@@ -206,7 +207,8 @@ fn notes(status: &ClusterStatus, live: &[&NodeStatus], next: &NodeStatus, progra
 /// Returns the steps to upgrade a node.
 fn steps(status: &ClusterStatus, node: &NodeStatus) -> Advice {
     let name = name(node);
-    let prepare = match interrupts(status, node) {
+    // A node that the cluster needs refuses a drain.
+    let prepare = match interrupts(status, node) || node.member.stop_refuses.is_some() {
         true if status.nodes.len() > 1 => "Create a backup if you may want to go back (docs/backups.md)".to_owned(),
         true => "Copy its data directory if you may want to go back (docs/backups.md)".to_owned(),
         false => format!("`hermod drain {}` moves its clients and Raft leaderships to other nodes", shell(name)),
@@ -265,6 +267,13 @@ mod tests {
             let is_last = plan.notes.iter().any(|note| note.contains("no way back"));
             assert_eq!(is_last, wanted == "upgrade node n0", "{plan:?}");
         }
+    }
+
+    #[test]
+    fn a_node_that_clients_depend_on_gets_a_note_instead_of_a_drain() {
+        let plan = plan([OLD; 3], |status| status["nodes"][1]["stopRefuses"] = "clients are refused".into());
+        assert!(plan.notes.contains(&"without node n1, clients are refused".to_owned()), "{plan:?}");
+        assert!(!format!("{:?}", plan.next).contains("hermod drain"), "{plan:?}");
     }
 
     #[test]
