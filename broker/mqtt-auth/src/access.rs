@@ -418,14 +418,17 @@ impl Access {
             return decision;
         }
         match (&guess, &decision) {
-            (Some(guess), Decision::Refuse(Refusal::BadCredentials)) => self.count(guess, guess.context),
-            // Unknown names get this refusal, and must be locked out like known ones.
-            (Some(guess), Decision::Refuse(Refusal::Invalid(_))) => self.count_unproven(guess),
+            // Unknown names may get the second refusal, and must be treated like known ones.
+            (Some(guess), Decision::Refuse(Refusal::BadCredentials | Refusal::Invalid(_))) => {
+                self.count(guess, Some(guess.context));
+            }
             // A login as another user does not prove the name in CONNECT, and neither does a token. The client could
             // get more guesses for any user with each new client id.
             (Some(guess), Decision::Accept(grant, accepted)) if !self.was_signed(accepted) => {
-                self.limiter.succeeded(&guess.counted_as, guess.peer, &guess.password);
                 let only_with = (!grant.is_for(guess.name)).then_some(guess.credentials);
+                if only_with.is_none() {
+                    self.limiter.succeeded(&guess.counted_as, guess.peer, &guess.password);
+                }
                 self.known_devices.add(guess.name, &info.client_id, only_with);
             }
             _ => {}
@@ -531,7 +534,7 @@ impl Access {
             if let Some(guess) = guess.take()
                 && matches!(answer, Poll::Pending | Poll::Ready(Answer::Refuse(Refusal::Busy)))
             {
-                self.count_unproven(guess);
+                self.count(guess, None);
             }
             answer
         })
@@ -636,12 +639,7 @@ impl Access {
         }
     }
 
-    /// Counts a guess without recording it as wrong, so that the providers are asked again if it is repeated.
-    fn count_unproven(&self, guess: &Guess<'_>) {
-        self.count(guess, !guess.context);
-    }
-
-    fn count(&self, Guess { name, counted_as, peer, password, .. }: &Guess<'_>, context: u64) {
+    fn count(&self, Guess { name, counted_as, peer, password, .. }: &Guess<'_>, context: Option<u64>) {
         if self.limiter.failed(counted_as, *peer, password, context, Instant::now()) {
             let LoginLimit { failures, penalty, .. } = self.limiter.limit();
             let seconds = penalty.as_secs();

@@ -297,12 +297,14 @@ async fn guesses_count_although_their_clients_do_not_wait_for_the_check() {
 #[tokio::test]
 async fn the_right_password_counts_only_until_it_is_checked() {
     let access = Files::new(&[("ann", "secret")], None).open();
-    abandon(&access, &connect(Some("ann"), "secret", THERE));
-    assert_eq!(login(&access, &connect(Some("ann"), "secret", THERE)).await, accepted(Some("ann")));
     for guess in &GUESSES[1..] {
         assert_eq!(login(&access, &connect(Some("ann"), guess, THERE)).await, Err(Refusal::BadCredentials));
     }
-    assert_eq!(login(&access, &connect(Some("ann"), "secret", THERE)).await, accepted(Some("ann")));
+    abandon(&access, &connect(Some("ann"), "secret", THERE));
+    for client_id in ["first", "second"] {
+        let info = ConnectInfo { client_id: client_id.into(), ..connect(Some("ann"), "secret", THERE) };
+        assert_eq!(login(&access, &info).await, accepted(Some("ann")));
+    }
 }
 
 #[tokio::test]

@@ -56,8 +56,8 @@ pub(crate) struct Limiter {
 #[derive(Debug)]
 struct Failures {
     /// First 64 bits of the fingerprint of each different wrong password, and the context in which it was last found
-    /// wrong.
-    wrong: Vec<(u64, u64)>,
+    /// wrong. A password without a context is still being checked, or its client has not waited for the check.
+    wrong: Vec<(u64, Option<u64>)>,
     /// Number of logins that repeated one of the passwords in `wrong`.
     again: u32,
     /// Start of the period in which wrong passwords are counted; once the limit is reached, start of the penalty.
@@ -78,8 +78,10 @@ impl Limiter {
     pub(crate) fn look(&self, user: &str, peer: IpAddr, password: &Fingerprint, context: u64, now: Instant) -> Verdict {
         let mut pairs = self.pairs.lock();
         match pairs.get_mut(&self.key(user, peer)).filter(|failures| !self.is_over(failures, now)) {
+            // This password has been counted already, and may be the right one.
+            Some(failures) if failures.wrong.contains(&(password.short(), None)) => Verdict::Unknown,
             Some(failures) if self.is_full(failures) => Verdict::KeptOut,
-            Some(failures) if failures.wrong.contains(&(password.short(), context)) => {
+            Some(failures) if failures.wrong.contains(&(password.short(), Some(context))) => {
                 failures.again = failures.again.saturating_add(1);
                 Verdict::Wrong { again: failures.again }
             }
@@ -95,9 +97,16 @@ impl Limiter {
         })
     }
 
-    /// Records a wrong password of a user from an address. Returns whether this password reached the limit and started
-    /// the penalty.
-    pub(crate) fn failed(&self, user: &str, peer: IpAddr, password: &Fingerprint, context: u64, now: Instant) -> bool {
+    /// Records a wrong password of a user from an address. Without a `context`, the password may yet be found right.
+    /// Returns whether this password reached the limit and started the penalty.
+    pub(crate) fn failed(
+        &self,
+        user: &str,
+        peer: IpAddr,
+        password: &Fingerprint,
+        context: Option<u64>,
+        now: Instant,
+    ) -> bool {
         let key = self.key(user, peer);
         let mut pairs = self.pairs.lock();
         if pairs.len() >= PAIRS_MAX && !pairs.contains_key(&key) {
@@ -118,7 +127,7 @@ impl Limiter {
         }
         // Several devices may have sent the same password, and had it checked, at the same time.
         if let Some((_, found)) = failures.wrong.iter_mut().find(|(wrong, _)| *wrong == password.short()) {
-            *found = context;
+            *found = context.or(*found);
             return false;
         }
         if self.is_full(failures) {
@@ -132,10 +141,10 @@ impl Limiter {
         is_full
     }
 
-    /// Stops counting a password, because it was right.
+    /// Stops counting a password that was being checked, because it is right.
     pub(crate) fn succeeded(&self, user: &str, peer: IpAddr, password: &Fingerprint) {
         if let Entry::Occupied(mut pair) = self.pairs.lock().entry(self.key(user, peer)) {
-            pair.get_mut().wrong.retain(|(wrong, _)| *wrong != password.short());
+            pair.get_mut().wrong.retain(|wrong| *wrong != (password.short(), None));
             if pair.get().wrong.is_empty() {
                 pair.remove();
             }
@@ -188,7 +197,7 @@ mod tests {
 
         fn failed(&self, user: &str, peer: IpAddr, password: u64, second: u64) -> bool {
             let password = self.fingerprints.of("", &password.to_le_bytes());
-            self.limiter.failed(user, peer, &password, 1, self.start + Duration::from_secs(second))
+            self.limiter.failed(user, peer, &password, Some(1), self.start + Duration::from_secs(second))
         }
     }
 
