@@ -14,10 +14,6 @@ const REMEMBERED: usize = 450_000;
 pub(crate) struct Fingerprint([u8; 32]);
 
 impl Fingerprint {
-    pub(crate) fn bytes(self) -> [u8; 32] {
-        self.0
-    }
-
     /// Returns the first 64 bits of the fingerprint, which save memory in tables with many entries.
     pub(crate) fn short(&self) -> u64 {
         self.0.first_chunk().map_or(0, |start| u64::from_le_bytes(*start))

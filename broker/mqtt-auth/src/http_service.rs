@@ -4,7 +4,7 @@ mod line;
 mod login;
 
 use crate::answers::{Action, Answers, Ask, Verdict};
-use crate::fingerprint::Fingerprints;
+use crate::fingerprint::{Fingerprint, Fingerprints};
 use crate::provider::ProviderError;
 use crate::registry::{Fetch, ProviderKind, Reply, Setup};
 use crate::rules::Rules;
@@ -20,6 +20,7 @@ use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use std::collections::HashMap;
+use std::collections::hash_map::Entry;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -38,7 +39,7 @@ pub(crate) struct HttpService {
     /// Answers of the service about single messages and subscriptions; `None` if it is not asked about them.
     answers: Option<Arc<Answers>>,
     /// Accepted clients with the time at which the answer ends, by a keyed hash of their credentials.
-    accepted: Mutex<HashMap<[u8; 32], (Instant, Grant)>>,
+    accepted: Mutex<HashMap<Fingerprint, Kept>>,
     fingerprints: Arc<Fingerprints>,
 }
 
@@ -52,6 +53,13 @@ pub(crate) struct Options {
     /// service has given to a client take precedence.
     #[serde(default)]
     check: bool,
+}
+
+/// Acceptance of a client, which is used again for the same credentials.
+struct Kept {
+    credentials: Fingerprint,
+    ends: Instant,
+    grant: Grant,
 }
 
 impl ProviderKind for HttpService {
@@ -179,19 +187,22 @@ impl Provider for HttpService {
             return Answer::NotMine(None);
         }
         let encode = |bytes: Option<&[u8]>| bytes.map(Base64::encode_string);
-        let question = json!({
+        let mut question = json!({
             "clientId": &*info.client_id,
             "username": info.username.as_deref(),
-            "password": encode(info.password.as_deref()),
             "cert": encode(info.certificate.as_deref()),
             "remoteAddr": info.peer.to_string(),
-        })
-        .to_string();
-        let key = self.fingerprints.of("http", question.as_bytes()).bytes();
-        if let Some((ends, grant)) = self.accepted.lock().get(&key)
-            && Instant::now() < *ends
-        {
-            return Answer::Accept(grant.clone());
+        });
+        let key = self.fingerprints.of("http", question.to_string().as_bytes());
+        question["password"] = encode(info.password.as_deref()).into();
+        let question = question.to_string();
+        let credentials = self.fingerprints.of("http", question.as_bytes());
+        if let Entry::Occupied(kept) = self.accepted.lock().entry(key) {
+            if kept.get().credentials == credentials && Instant::now() < kept.get().ends {
+                return Answer::Accept(kept.get().grant.clone());
+            }
+            // Otherwise a client could tell a wrong password by the delay, without waiting until it is counted.
+            kept.remove();
         }
         let (answer, valid_for) = self.ask(info.username.as_deref().unwrap_or_default(), question).await;
         // Outdated rules would drop the messages that were queued under newer ones.
@@ -202,7 +213,7 @@ impl Provider for HttpService {
             if accepted.len() >= KEPT_MAX {
                 accepted.clear();
             }
-            accepted.insert(key, (Instant::now() + valid_for, grant.clone()));
+            accepted.insert(key, Kept { credentials, ends: Instant::now() + valid_for, grant: grant.clone() });
         }
         answer
     }
@@ -272,6 +283,22 @@ mod tests {
         assert!(matches!(login("garbage").await, Answer::Refuse(Refusal::Unavailable)));
         let anonymous = ConnectInfo { username: None, password: None, ..info("c", "") };
         assert!(matches!(service.login(&anonymous).await, Answer::NotMine(None)));
+    }
+
+    #[tokio::test]
+    async fn another_password_makes_the_service_check_the_known_one_again() {
+        static ASKED: AtomicUsize = AtomicUsize::new(0);
+        let service = service(|request| {
+            ASKED.fetch_add(1, Ordering::Relaxed);
+            let is_right = request.json.as_ref().is_some_and(|json| json.contains("c2VjcmV0"));
+            if is_right { by_name(request) } else { Box::pin(async { Ok(reply(401, "")) }) }
+        });
+        let (right, wrong) =
+            (info("c", "bob"), ConnectInfo { password: Some("x".as_bytes().into()), ..info("c", "bob") });
+        for (info, asked) in [(&right, 1), (&right, 1), (&wrong, 2), (&right, 3), (&right, 3)] {
+            service.login(info).await;
+            assert_eq!(ASKED.load(Ordering::Relaxed), asked);
+        }
     }
 
     #[tokio::test(start_paused = true)]
