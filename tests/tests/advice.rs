@@ -132,6 +132,7 @@ fn a_node_with_another_secret_recreates_no_range_of_which_it_has_no_replica() ->
     let setup = ClusterSetup::of(4)?.in_eight_ranges();
     let arguments = [&setup.arguments[..], &["-DclusterConfig.secret=another secret of 16 bytes".to_owned()]].concat();
     let mut cluster = Cluster::start(&net, setup, scratch.path(), LIMIT)?;
+    wait_until("each node lacks some ranges", LIMIT, || Ok(cluster.shares_sessions()))?;
     cluster.kill(3)?;
     cluster.change_arguments(arguments);
     cluster.launch(3)?;
