@@ -405,7 +405,8 @@ impl Access {
         {
             return Decision::Refuse(refusal);
         }
-        let decision = self.ask(info, first, guess.as_ref()).await;
+        let mut decider = None;
+        let decision = self.ask(info, first, guess.as_ref(), &mut decider).await;
         // Concurrent logins may have reached the limit meanwhile. Right and wrong passwords must then look the same.
         if let Some(guess) = &guess
             && !matches!(&decision, Decision::Accept(_, accepted) if self.was_signed(accepted))
@@ -414,12 +415,17 @@ impl Access {
             return Decision::Refuse(Refusal::TooManyFailures);
         }
         // Such a refusal tells nothing about a user or a password.
-        if matches!(decision, Decision::Refuse(Refusal::Invalid(_))) && self.refuses_token(info, first).await {
+        if matches!(decision, Decision::Refuse(_))
+            && decider.is_some_and(|index| self.is_before_passwords(first, index))
+        {
             return decision;
         }
         match (&guess, &decision) {
-            // Unknown names may get the second refusal, and must be treated like known ones.
-            (Some(guess), Decision::Refuse(Refusal::BadCredentials | Refusal::Invalid(_))) => {
+            (Some(guess), Decision::Refuse(Refusal::BadCredentials)) => self.count(guess, Some(guess.context)),
+            // Anybody can get these refusals for an unknown name, which must be treated like a known one.
+            (Some(guess), Decision::Refuse(refusal @ Refusal::Invalid(_)))
+                if decider.is_none() || is_of_other_key(*refusal) =>
+            {
                 self.count(guess, Some(guess.context));
             }
             // A login as another user does not prove the name in CONNECT, and neither does a token. The client could
@@ -464,26 +470,32 @@ impl Access {
         false
     }
 
-    /// Returns whether a client's token is refused before any provider has checked its password.
-    async fn refuses_token(&self, info: &ConnectInfo, first: usize) -> bool {
-        let before = self.providers.iter().skip(first).take_while(|(name, _)| !has_accounts(name));
-        for (_, provider) in before.filter(|(_, provider)| provider.checks_signatures()) {
-            if matches!(provider.login(info).await, Answer::Refuse(_)) {
-                return true;
-            }
-        }
-        false
+    /// Returns whether the provider `index` checks tokens, and no provider from `first` to it has passwords.
+    fn is_before_passwords(&self, first: usize, index: usize) -> bool {
+        let mut earlier = self.providers.iter().take(index).skip(first);
+        earlier.all(|(name, _)| !has_accounts(name))
+            && self.providers.get(index).is_some_and(|(_, it)| it.checks_signatures())
     }
 
     /// Asks the providers in their order, from the index `first` on. If that is not 0, an earlier provider has
-    /// determined the username, see [`Answer::Named`].
-    async fn ask(&self, info: &ConnectInfo, first: usize, guess: Option<&Guess<'_>>) -> Decision {
+    /// determined the username, see [`Answer::Named`]. Sets `decider` to the last provider that knew the credentials.
+    async fn ask(
+        &self,
+        info: &ConnectInfo,
+        first: usize,
+        guess: Option<&Guess<'_>>,
+        decider: &mut Option<usize>,
+    ) -> Decision {
         let (mut why, mut of_other_key, mut unknown_token) = (None, None, None);
         for (index, (name, provider)) in self.providers.iter().enumerate().skip(first) {
             if of_other_key.is_some() && !provider.checks_signatures() {
                 break;
             }
-            match self.ask_provider(&**provider, info, guess.filter(|_| has_accounts(name))).await {
+            let answer = self.ask_provider(&**provider, info, guess.filter(|_| has_accounts(name))).await;
+            if !matches!(answer, Answer::NotMine(_)) {
+                *decider = Some(index);
+            }
+            match answer {
                 // A client with a JWT wants to log in, even without a username.
                 Answer::NotMine(Some(reason)) if provider.checks_signatures() => {
                     unknown_token = unknown_token.or(Some(reason))
@@ -611,7 +623,7 @@ impl Access {
         let mut context = self.generation_of_all();
         // The password may be wrong only for this certificate, or, with a service, for this client ID.
         let has_service = self.providers.iter().any(|(name, _)| name == HttpService::NAME);
-        if certifier.is_some() || first > 0 || has_service {
+        if certifier.is_some() || has_service {
             context ^= self.fingerprints.of(&info.client_id, info.certificate.as_deref().unwrap_or_default()).short();
         }
         // The users of a service change without notice.

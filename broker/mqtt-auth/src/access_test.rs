@@ -1043,7 +1043,7 @@ async fn unknown_names_are_locked_out_like_known_ones_whatever_the_reason_of_the
 }
 
 #[tokio::test]
-async fn a_refused_token_neither_waits_for_a_password_check_nor_counts_as_a_guess() {
+async fn an_expired_token_is_no_guess_and_waits_only_for_earlier_password_checks() {
     struct Expired;
 
     #[async_trait]
@@ -1061,9 +1061,12 @@ async fn a_refused_token_neither_waits_for_a_password_check_nor_counts_as_a_gues
         }
     }
 
-    let access = Files::new(&[("ann", "a")], None).open().with_providers([Arc::new(Expired) as Arc<dyn Provider>]);
-    for token in GUESSES.into_iter().chain(["10"]) {
-        assert_eq!(login(&access, &connect(Some("device"), token, THERE)).await, Err(Refusal::Invalid("expired")));
+    for (position, refusal) in [(0, Refusal::Invalid("expired")), (1, Refusal::Busy)] {
+        let mut access = Files::new(&[("ann", "a")], None).open();
+        access.providers.insert(position, ("own".to_owned(), Arc::new(Expired)));
+        for token in GUESSES.into_iter().chain(["10"]) {
+            assert_eq!(login(&access, &connect(Some("device"), token, THERE)).await, Err(refusal));
+        }
     }
 }
 
