@@ -59,7 +59,8 @@ impl Control {
         for member in survey.members.iter_mut().filter(|member| member.answer == Answer::Unreachable) {
             if let Some(cause) = self.sign_of_life(member.node) {
                 let refusal = ExecuteError::Node { node: member.node, cause: cause.clone() }.to_string();
-                survey.refusal = survey.refusal.or(member.votes.then_some(refusal));
+                // A learner may have newer data too, even those of a recovery that the voters have missed.
+                survey.refusal = survey.refusal.or((member.votes || !survey.complete).then_some(refusal));
                 survey.complete &= !member.votes;
                 member.answer = Answer::Silent(cause);
             }
