@@ -3,13 +3,14 @@
 
 use super::StreamService;
 use crate::services::errors::{not_changed, refused};
-use base_types::{TenantId, TopicFilter};
+use base_types::{TenantId, TopicFilter, WallMs};
 use hermod_data_path::tenants::quotas::Quota;
 use inbox_store::{Catalog, StreamQuota};
 use management::AskError;
 use management::words::size;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::OnceLock;
 use stream_api::{Cursor, Page, Piece, Read, Stage, Start, Stream, StreamId, StreamView, stored_size};
 use tracing::warn;
 
@@ -18,7 +19,14 @@ use tracing::warn;
 /// Streams have an excess if a node starts with a lower quota, or a restore brings more messages. Retention then keeps
 /// them at their size. The excess ends as the streams or the queues shrink.
 #[derive(Default)]
-pub(super) struct SeenQuotas(Mutex<BTreeMap<TenantId, Seen>>);
+pub(super) struct SeenQuotas {
+    tenants: Mutex<BTreeMap<TenantId, Seen>>,
+    /// Time at which this process first compared streams with quotas.
+    since: OnceLock<WallMs>,
+}
+
+/// A new stream whose messages are all younger than this was filled by publishers, and gets no excess.
+const LIVE_MILLIS: u64 = 5000;
 
 /// Retention cuts a little below its limit. Streams have shrunk only if they have lost more than this part.
 const SHRUNK_PART: u64 = 8;
@@ -36,8 +44,9 @@ struct Seen {
 }
 
 impl Seen {
-    /// Takes a catalog into account, and returns the quota for retention. That is `None` while a size is unknown.
-    fn update(&mut self, catalog: &Catalog, tenant: &TenantId, quota: u64) -> Option<StreamQuota> {
+    /// Takes a catalog into account, and returns the quota for retention. That is `None` while a size is unknown. Only
+    /// a new stream with a message from before `live_from` gains an excess.
+    fn update(&mut self, catalog: &Catalog, tenant: &TenantId, quota: u64, live_from: WallMs) -> Option<StreamQuota> {
         let own =
             || catalog.streams.values().filter(|it| it.stream.tenant == *tenant && it.stream.stage != Stage::Deleted);
         let new = || own().filter(|view| !self.streams.contains(&view.stream.id));
@@ -47,7 +56,8 @@ impl Seen {
             let excess = self.excess.saturating_add(lowered_by);
             return new().next().is_none().then_some(StreamQuota { bytes: quota, excess });
         }
-        let (open, restoring): (Vec<_>, Vec<_>) = new().partition(|view| view.stream.stage == Stage::Open);
+        let (mut open, restoring): (Vec<_>, Vec<_>) = new().partition(|view| view.stream.stage == Stage::Open);
+        open.retain(|view| view.oldest.is_some_and(|oldest| oldest < live_from));
         let sum = |views: &[&StreamView]| views.iter().map(|view| view.bytes).sum::<u64>();
         let (used, found) = (own().map(|view| view.bytes).sum::<u64>(), catalog.excess(tenant, quota));
         let gained = found.min(self.excess.saturating_add(lowered_by).saturating_add(sum(&open)));
@@ -68,12 +78,12 @@ impl Seen {
 impl StreamService {
     /// Limits the streams in a catalog to what the storage quotas of their tenants leave.
     pub(crate) fn apply_quotas(&self, catalog: &mut Catalog) {
-        self.apply_quotas_after(catalog, &self.seen_quotas.0.lock());
+        self.apply_quotas_after(catalog, &self.seen_quotas.tenants.lock());
     }
 
     /// Like [`Self::apply_quotas`], for the catalog of all tenants that retention uses next. Records the excesses.
     pub(super) fn enforce_quotas(&self, catalog: &mut Catalog) {
-        let mut seen = self.seen_quotas.0.lock();
+        let mut seen = self.seen_quotas.tenants.lock();
         let now = self.apply_quotas_after(catalog, &seen);
         for (tenant, now) in now.iter().filter(|(id, now)| now.is_full && seen.get(*id).is_none_or(|it| !it.is_full)) {
             warn!(
@@ -92,11 +102,12 @@ impl StreamService {
 
     /// Applies the quotas with the excesses that were seen `before`, and returns the present ones.
     fn apply_quotas_after(&self, catalog: &mut Catalog, before: &BTreeMap<TenantId, Seen>) -> BTreeMap<TenantId, Seen> {
-        let (mut now, mut quotas) = (BTreeMap::new(), BTreeMap::new());
+        let (wall, mut now, mut quotas) = (self.node.clock.wall(), BTreeMap::new(), BTreeMap::new());
+        let live_from = WallMs(wall.0.saturating_sub(LIVE_MILLIS)).max(*self.seen_quotas.since.get_or_init(|| wall));
         for tenant in catalog.streams.keys().map(|(tenant, _)| tenant).collect::<BTreeSet<_>>() {
             let Some(quota) = Quota::SessionBytes.limit(&self.node.tenants.settings(tenant)) else { continue };
             let mut seen = before.get(tenant).cloned().unwrap_or_default();
-            quotas.extend(seen.update(catalog, tenant, quota).map(|quota| (tenant.clone(), quota)));
+            quotas.extend(seen.update(catalog, tenant, quota, live_from).map(|quota| (tenant.clone(), quota)));
             now.insert(tenant.clone(), seen);
         }
         catalog.apply_quotas(|tenant| quotas.get(tenant).copied());
@@ -167,6 +178,9 @@ mod tests {
     use super::*;
     use stream_api::Settings;
 
+    /// Id of a stream that publishers have just filled. Those with lower ids have older messages.
+    const LIVE: u64 = 9;
+
     /// Returns the size limit that retention applies under a quota, if the only stream has this id, stage and size.
     fn limit(seen: &mut Seen, (id, stage, bytes): (u64, Stage, u64), queued: u64, quota: u64) -> u64 {
         let (tenant, mut catalog) = (TenantId::default(), Catalog::default());
@@ -174,9 +188,9 @@ mod tests {
         let stream = Stream { stage, ..successor(&catalog, (&tenant, "t"), StreamId::new(id << 8), settings) };
         let (groups, details) = Default::default();
         let mut view = StreamView { stream, partitions: 0, messages: 0, bytes, oldest: None, groups, details };
-        view.details.queued_bytes = queued;
+        (view.details.queued_bytes, view.oldest) = (queued, Some(WallMs(id)));
         catalog.streams.insert((tenant.clone(), "t".to_owned()), view);
-        let enforced = seen.update(&catalog, &tenant, quota);
+        let enforced = seen.update(&catalog, &tenant, quota, WallMs(LIVE));
         catalog.apply_quotas(|_| enforced);
         catalog.streams.values().map(StreamView::max_bytes).sum()
     }
@@ -196,6 +210,11 @@ mod tests {
         for (bytes, queued, expected) in steps.into_iter().chain([(950, 0, 900), (900, 200, 700)]) {
             assert_eq!(limit(&mut seen, (1, Stage::Open, bytes), queued, 1000), expected, "{bytes}, {queued}");
         }
+    }
+
+    #[test]
+    fn a_stream_that_publishers_fill_at_once_gets_no_excess() {
+        assert_eq!(limit(&mut Seen::default(), (LIVE, Stage::Open, 800), 400, 1000), 500);
     }
 
     #[test]
